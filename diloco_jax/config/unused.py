@@ -76,7 +76,9 @@ def check(flat: Mapping[str, Value]) -> list[Problem]:
   """Returns a problem for each inner setting that cannot take effect."""
   problems = []
   for path, x in schema.declarations(str(flat['task'])).items():
-    default = flat['steps'] if x.default is None else x.default
+    default = x.fallback if x.default is None else x.default
+    if path == 'inner.total_steps':
+      default = flat['steps']
     is_changed = path.startswith('inner.') and flat[path] != default
     if is_changed and (needs := _unmet(path, flat)):
       fix = f'without that it has no effect, so leave it at {default}'

@@ -39,6 +39,22 @@ def platform(mesh: Mesh | AbstractMesh) -> str:
   return mesh.devices.flat[0].platform if isinstance(mesh, Mesh) else ''
 
 
+def device_kind(mesh: Mesh | AbstractMesh) -> str:
+  """Returns JAX's name of the devices, or 'cpu' if a mesh of shapes names none."""
+  device = mesh.abstract_mesh.abstract_device
+  return 'cpu' if device is None else str(device.device_kind)
+
+
+def has_bf16_units(mesh: Mesh | AbstractMesh) -> bool:
+  """Returns whether the devices multiply matrices faster in bfloat16."""
+  if platform(mesh) == 'gpu':
+    # NVIDIA's GPUs have them from version 8.0 on. Other vendors use no number.
+    capability = getattr(mesh.devices.flat[0], 'compute_capability', '')
+    major = capability.partition('.')[0]
+    return major.isdecimal() and int(major) >= 8
+  return device_kind(mesh) != 'cpu'
+
+
 def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
   """Returns the compiler options of a training step on this mesh.
 

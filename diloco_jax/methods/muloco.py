@@ -9,7 +9,7 @@ Here c = √max(1, outputs / inputs), and AdamW trains the other tensors. With o
 island, the outer step is SNOO (arXiv 2510.15830). It runs on all runtimes.
 
 Departures from the paper and its code:
-- Optax's Muon has Nesterov momentum and a bias correction.
+- Like Optax's, this Muon has Nesterov momentum and a bias correction.
 - Its five Newton-Schulz iterations share one polynomial. The authors' each have their own.
 - The authors' c is √(outputs / inputs), which may be below one.
 - The messages are not quantized.
@@ -17,6 +17,7 @@ Departures from the paper and its code:
 
 import optax
 
+from diloco_jax.algorithm import muon as muon_lib
 from diloco_jax.methods import common
 from diloco_jax.methods import scales
 
@@ -24,9 +25,7 @@ from diloco_jax.methods import scales
 def muon(
   setup: common.Setup, lr: float, adam_lr: float, momentum: float = 0.9
 ) -> optax.GradientTransformation:
-  hidden = optax.contrib.muon(
-    setup.schedule(lr), beta=momentum, weight_decay=common.WEIGHT_DECAY
-  )
+  hidden = muon_lib.muon(setup.schedule(lr), momentum, common.WEIGHT_DECAY)
   other = common.adamw(setup, adam_lr)
   return common.clipped(common.on_hidden_matrices(hidden, other))
 

@@ -1,12 +1,11 @@
 """The inner optimizer of `decoupled_muloco`, for the tensors of any model."""
 
 import optax
-from optax.contrib import MuonDimensionNumbers
 
 from diloco_jax import scaling_rules
+from diloco_jax.algorithm import muon
 from diloco_jax.algorithm import tensors
 from diloco_jax.methods import common
-from diloco_jax.pytrees import PyTree
 
 
 def values(setup: common.Setup, width: int | None) -> scaling_rules.Values:
@@ -38,34 +37,12 @@ def optimizer(
   """
   betas = scaling_rules.BETA1, scaling_rules.BETA2
 
-  def fitted(params: PyTree) -> optax.GradientTransformation:
-    # The axes of a tensor depend on its siblings, which a partition hides.
-    axes = common.by_tensor(
-      lambda x: (
-        MuonDimensionNumbers(x.where('i'), x.where('o'))
-        if x.role == tensors.HIDDEN
-        else optax.MaskedNode()
-      ),
-      params,
-      rules,
-    )
-    hidden = optax.contrib.muon(
-      muon_lr,
-      beta=momentum,
-      weight_decay=weight_decay,
-      muon_weight_dimension_numbers=lambda _: axes,
-    )
+  def make(axes: muon.Axes) -> optax.GradientTransformation:
     parts = {
-      'hidden': hidden,
+      'hidden': muon.muon(muon_lr, momentum, weight_decay, axes),
       'decayed': optax.adamw(adam_lr, *betas, weight_decay=weight_decay),
       'other': optax.adam(adam_lr, *betas),
     }
     return optax.partition(parts, lambda x: common.by_tensor(_label, x, rules))
 
-  def update(
-    updates: PyTree, state: PyTree, params: PyTree = None
-  ) -> tuple[PyTree, PyTree]:
-    updates, state = fitted(params).update(updates, state, params)
-    return updates, state
-
-  return optax.GradientTransformation(lambda x: fitted(x).init(x), update)
+  return muon.with_axes(make, rules)

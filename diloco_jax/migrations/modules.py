@@ -28,10 +28,10 @@ _FROM_ISLAND = {
   ),
   'training': (
     'flops', 'frozen', 'gradient_limit', 'inner_optimizer', 'microbatches',
-    'model_evaluation', 'muon', 'optimizer_state', 'options', 'placed_model',
+    'model_evaluation', 'optimizer_state', 'options', 'placed_model',
     'profiling', 'running_statistics', 'scheduled_optimizer', 'sharding',
     'skipping', 'starting', 'topologies', 'train_state', 'train_step',
-    'trainer', 'utilization', 'validation', 'whole_matrices',
+    'trainer', 'utilization', 'validation',
   ),
 }  # fmt: skip
 # The modules that have moved on their own.

@@ -177,6 +177,10 @@ def upgraded(
   retired = {_field(x): flat.pop(x) for x in RETIRED}
   if 'migrated.revision' not in flat:
     flat |= _of_retired(flat, retired)
+  given = flat.get('given', [])
+  if flat.get('inner.muon_bf16') and isinstance(given, list):
+    # Up to version 0.11, only a user could have turned it on.
+    flat['given'] = sorted({*given, 'inner.muon_bf16'})
   moved = {k: modules.present_path(x) for k, x in flat.items() if k in known}
   if flat.get('model.attention') == 'triton':  # JAX no longer has this kernel.
     moved['model.attention'] = 'auto'

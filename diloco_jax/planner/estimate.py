@@ -110,7 +110,6 @@ class Plan:
   merges_packed: bool = False  # It does not even decode them one by one.
   has_tls: bool = False  # The syncer encrypts its traffic.
   logs: int = 0  # The bytes of all logs at the end of the run.
-  precision_advice: str = ''
   virtual: virtual_memory.Machine | None = None  # If it runs in virtual time.
   work: virtual_time.Work | None = None  # Likewise, if its length is known.
   first_checkpoint_s: float | None = None  # Likewise, in wall time.
@@ -309,7 +308,6 @@ def make_plan(
     chip_limit=limit,
     advice=device_memory.advice(run, trainer, limit),
     sharing=shared,
-    precision_advice=precision_advice(run),
     codes_on_devices=layout.codes_on_devices(run, trainer.param_shardings),
   )
   return _with_exchange(plan, planned, trainer)
@@ -491,19 +489,6 @@ def _evaluates_on_chips(run: RunConfig, plan: Plan) -> bool:
   is_one_host = run.mesh.processes == 1 and not topologies.tpu(plan.topology)
   return not plan.on_cpu and (
     plan.sharing.evaluator or plan.sharing.evaluates or is_one_host
-  )
-
-
-def precision_advice(run: RunConfig) -> str:
-  """Points out `inner.muon_bf16` where it would save time, which is on GPUs."""
-  if run.inner.optimizer != 'muon' or run.inner.muon_bf16:
-    return ''
-  name = run.mesh.topology
-  if topologies.tpu(name) if name else jax.default_backend() != 'gpu':
-    return ''
-  return (
-    "--config.inner.muon_bf16=True computes Muon's matrix products in bfloat16,"
-    ' which a GPU does faster; it changes the updates slightly'
   )
 
 

@@ -203,8 +203,6 @@ def lines(
   yield from _compiled(plan, compiled)
   if leaner:
     yield from leaner.lines()
-  if plan.precision_advice:
-    yield plan.precision_advice
   yield ''
   yield from table("an island's host", plan.host)
   yield from table('the syncer', plan.syncer)
@@ -231,8 +229,6 @@ def _in_virtual_time(
   title = 'the first chip, which is the fullest, besides what a step needs'
   yield from table(title, machine.first_device)
   yield from _compiled(plan, compiled)
-  if plan.precision_advice:
-    yield plan.precision_advice
   yield ''
   yield from table('the host', machine.host)
   if not plan.topology:

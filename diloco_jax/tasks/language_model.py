@@ -44,17 +44,18 @@ class LanguageModelTask(TextTask):
     """
     del key
     inputs, targets = batch['tokens'][:, :-1], batch['tokens'][:, 1:]
-    (losses, hits), routing = self.module(params).scores(
+    mask = jnp.broadcast_to(batch.get('mask', True), targets.shape)
+    (total, hits), routing = self.module(params).scores(
       inputs,
       targets,
+      mask,
       self.compute_dtype(params),
       documents_BxL=batch.get('documents', self._documents(inputs)),
       train=train,
     )
-    mask = batch.get('mask')
-    metrics = {'accuracy': jnp.mean(hits, where=mask)}
-    loss = jnp.mean(losses, where=mask)
-    loss, metrics = self._with_routing(loss, metrics, routing, train)
+    count = jnp.sum(mask, dtype=jnp.float32)
+    metrics = {'accuracy': hits / count}
+    loss, metrics = self._with_routing(total / count, metrics, routing, train)
     return loss, (state, metrics)
 
   def sample(

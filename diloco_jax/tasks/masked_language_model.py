@@ -46,18 +46,18 @@ class MaskedLanguageModelTask(TextTask):
       shown, chosen = jax.vmap(self.hide)(tokens, keys)
     if 'mask' in batch:
       chosen &= batch['mask']
-    (losses, hits), routing = self.module(params).scores(
+    (total, hits), routing = self.module(params).scores(
       shown,
       tokens,
+      chosen,
       params['embed'].dtype,
       documents_BxL=self._documents(tokens),
       train=train,
     )
     # A short batch may have none.
     count = jnp.maximum(jnp.sum(chosen), 1)
-    loss = jnp.sum(losses, where=chosen) / count
-    metrics = {'accuracy': jnp.sum(hits, where=chosen) / count}
-    loss, metrics = self._with_routing(loss, metrics, routing, train)
+    metrics = {'accuracy': hits / count}
+    loss, metrics = self._with_routing(total / count, metrics, routing, train)
     return loss, (state, metrics)
 
   def microbatch_weight(self, batch: PyTree, key: jax.Array) -> jax.Array:

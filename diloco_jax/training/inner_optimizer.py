@@ -1,17 +1,19 @@
 """The inner optimizer and its learning rate, by settings."""
 
+import functools
 import math
 from typing import Any, NamedTuple
 
 import jax
 import optax
 
+from diloco_jax.algorithm import fragments
+from diloco_jax.algorithm import muon
 from diloco_jax.algorithm.tensors import AUTO
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
-from diloco_jax.training import muon
 from diloco_jax.training.options import InnerOptions as InnerOptions
 
 
@@ -134,14 +136,36 @@ def _users_optimizer(options: InnerOptions) -> optax.GradientTransformation:
   return unwrapped(made)
 
 
+def _muon(
+  options: InnerOptions, adamw: optax.GradientTransformation, axes: muon.Axes
+) -> optax.GradientTransformation:
+  """Returns Muon for the hidden matrices, and `adamw` for the other parameters.
+
+  The updates are divided by `options.lr`, so that one schedule scales both.
+  """
+  hidden = muon.muon(
+    options.muon_lr / options.lr,
+    options.muon_momentum,
+    options.weight_decay,
+    axes,
+  )
+
+  def labels(params: PyTree) -> PyTree:
+    names = fragments.leaf_names(params)
+    chosen = ['muon' if axes[name] else 'adamw' for name in names]
+    return jax.tree.unflatten(jax.tree.structure(params), chosen)
+
+  return optax.partition({'muon': hidden, 'adamw': adamw}, labels)
+
+
 def inner_optimizer(
-  options: InnerOptions, tensors: str = AUTO, shardings: PyTree = None
+  options: InnerOptions, tensors: str = AUTO
 ) -> optax.GradientTransformation:
   """The optimizer without `schedule`, which the trainer multiplies in.
 
   The gradient is clipped by its global norm first. Weight decay is decoupled
   (Loshchilov and Hutter, 1711.05101) and by default leaves out norms, biases and
-  embeddings, see `decayed`. Muon uses the `shardings` of the parameters.
+  embeddings, see `decayed`.
   """
   if extensions.is_path(options.optimizer):
     return _users_optimizer(options)
@@ -152,8 +176,8 @@ def inner_optimizer(
     optax.scale(-1.0),
   ]
   if options.optimizer == 'muon':
-    adamw = optax.chain(*steps)
-    steps = [muon.with_fallback(options, adamw, tensors, shardings)]
+    make = functools.partial(_muon, options, optax.chain(*steps))
+    steps = [muon.with_axes(make, tensors)]
   if options.clip > 0:
     steps.insert(0, optax.clip_by_global_norm(options.clip))
   return optax.chain(*steps)

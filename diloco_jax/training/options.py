@@ -45,8 +45,10 @@ class InnerOptions:
   )
   muon_bf16: bool = setting(
     False,
-    "Multiply in bfloat16 within Muon's Newton-Schulz iteration, as TPUs "
-    'do by default.',
+    "Multiply in bfloat16 within Muon's Newton-Schulz iteration; the iterate "
+    'stays in float32.',
+    derived='true on accelerators with bfloat16 units',
+    fallback=False,
     scope=ADJUSTABLE,
     needs='inner.optimizer=muon',
   )

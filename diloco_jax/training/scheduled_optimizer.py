@@ -14,13 +14,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diloco_jax.algorithm import fragments
 from diloco_jax.algorithm import hoisting
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_keys
+from diloco_jax.algorithm import muon
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
+from diloco_jax.host import xla
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
@@ -70,6 +73,23 @@ def _placed_like(value: jax.Array, old: jax.Array) -> jax.Array:
   return sharding.fresh(value, old.sharding, old.dtype)
 
 
+def _hardware(model: PlacedModel, bf16: bool | None) -> muon.Hardware:
+  """Returns how Muon uses the devices. Without `bf16`, they decide that too."""
+  if bf16 is None:
+    has_chosen = jax.config.jax_default_matmul_precision is not None
+    bf16 = xla.has_bf16_units(model.mesh) and not has_chosen
+  if xla.device_kind(model.mesh) == 'cpu':
+    if sharding.island_size(model.mesh) == 1:
+      return muon.Hardware(bf16)  # Stacking would only copy the matrices.
+  params = zip(
+    fragments.leaf_names(model.masters),
+    [x.shape for x in jax.tree.leaves(model.masters)],
+    jax.tree.leaves(model.param_shardings),
+    strict=True,
+  )
+  return muon.Hardware(bf16, frozenset(params), sharding.AXES)
+
+
 class ScheduledOptimizer:
   """The built-in optimizer or the user's, with the shardings of its state.
 
@@ -89,11 +109,16 @@ class ScheduledOptimizer:
     read_initial: Callable[[], PyTree] | None = None,
     of_method: optax.GradientTransformation | None = None,
     resets_references: bool = False,
+    chooses_bf16: bool = False,
   ) -> None:
     """`read_initial` returns the parameters that the run began with.
 
     With `resets_references`, the reference weights of a stored state are not used.
+    With `chooses_bf16`, the devices decide in place of `options.muon_bf16`.
     """
+    self._hardware = _hardware(
+      model, None if chooses_bf16 else options.muon_bf16
+    )
     self._resets_references = resets_references
     self._model, self.options, self._run = model, options, length
     self._read_initial = read_initial
@@ -105,7 +130,7 @@ class ScheduledOptimizer:
     self._tx = self._plain_tx = optax.with_extra_args_support(
       unwrapped(own(options))
       if own is not None
-      else inner_optimizer(options, tensors, model.param_shardings)
+      else inner_optimizer(options, tensors)
     )
     self._adapt_optimizer()
     self.shapes = jax.eval_shape(self._tx.init, model.masters)
@@ -219,22 +244,25 @@ class ScheduledOptimizer:
   # Its update.
 
   def transformation(
-    self, *, on_island: bool
+    self, *, on_island: bool, is_portable: bool = False
   ) -> optax.GradientTransformationExtraArgs:
     """Returns the optimizer. Its `update` needs `rate`, `index`, `value` and `progress`.
 
     Args:
       on_island: False if the caller has an island axis, and handles
         `inner.relative_state` itself.
+      is_portable: Whether its trace must be the same on all devices.
     """
+    hardware = muon.Hardware() if is_portable else self._hardware
     tx = self._tx if on_island else self._plain_tx
     return optax.GradientTransformationExtraArgs(
-      tx.init, functools.partial(self._update, tx)
+      tx.init, functools.partial(self._update, tx, hardware)
     )
 
   def _update(
     self,
     tx: optax.GradientTransformationExtraArgs,
+    hardware: muon.Hardware,
     grads: PyTree,
     opt_state: PyTree,
     params: PyTree,
@@ -242,9 +270,9 @@ class ScheduledOptimizer:
     rate: jax.Array,
     **known: jax.Array,
   ) -> tuple[PyTree, PyTree]:
-    updates, opt_state = tx.update(
-      grads, opt_state, params, **{x: known[x] for x in self._extra_arguments}
-    )
+    extra = {x: known[x] for x in self._extra_arguments}
+    with muon.hardware(hardware):
+      updates, opt_state = tx.update(grads, opt_state, params, **extra)
     return jax.tree.map(lambda x: rate * x, updates), opt_state
 
   def rate_metrics(self, rate: jax.Array, opt_state: PyTree) -> Metrics:

@@ -58,6 +58,7 @@ class Trainer:
     state_leases: Callable[[], Sequence[Lease]] | None = None,
     resets_references: bool = False,
     has_loaded_state: bool = False,
+    chooses_bf16: bool = False,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -65,8 +66,9 @@ class Trainer:
     `initial` returns the trainable ones that the run began with.
     A schedule that is as long as the run, `steps`, ends with the run's budget.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
-    `state_leases` is passed on to `ModelEvaluation`, and `resets_references` to
-    `ScheduledOptimizer`. `has_loaded_state` is passed on to `frozen.tracing`.
+    `state_leases` is passed on to `ModelEvaluation`, and `resets_references` and
+    `chooses_bf16` to `ScheduledOptimizer`. `has_loaded_state` is passed on to
+    `frozen.tracing`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -94,6 +96,7 @@ class Trainer:
       read_initial=initial,
       of_method=optimizer,
       resets_references=resets_references,
+      chooses_bf16=chooses_bf16,
     )
     self.train_step = TrainStep(self.model, self.optimizer)
     self.evaluation = ModelEvaluation(self.model, state_leases)

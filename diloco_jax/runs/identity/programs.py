@@ -60,7 +60,7 @@ def loss(task: Task, batch: PyTree, *, train: bool = True) -> str:
 
 def _inner_step(run: RunConfig, task: Task) -> str:
   trainer = assembly.trainer_on(run, task, jax.local_devices()[0])
-  tx = trainer.optimizer.transformation(on_island=False)
+  tx = trainer.optimizer.transformation(on_island=False, is_portable=True)
 
   def step(
     params: PyTree, gradient: PyTree, index: jax.Array, x: jax.Array

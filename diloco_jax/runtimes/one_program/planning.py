@@ -45,7 +45,6 @@ class Plan:
   milestones: int = 0  # Of the whole run, like `logs`.
   logs: int = 0
   leaner: waste.Leaner | None = None
-  precision_advice: str = ''
 
   def as_json(self) -> str:
     leaner = self.leaner.fields() if self.leaner else None
@@ -75,8 +74,6 @@ class Plan:
       yield f"a step takes {self.step_s:.3g} s at {estimate.UTILISATION:.0%} of the chips' peak"
     if self.leaner:
       yield from self.leaner.lines()
-    if self.precision_advice:
-      yield self.precision_advice
 
 
 def traced(run: RunConfig) -> tuple[Program, jax.stages.Traced]:
@@ -181,7 +178,6 @@ def make(run: RunConfig) -> Plan:
     if compiled
     else report.missing_compiler(name),
     fits=fits,
-    precision_advice=estimate.precision_advice(run),
     leaner=_leaner(program, limit) if fits else None,
     advice=device_memory.advice(run, program.trainer, limit),
   )

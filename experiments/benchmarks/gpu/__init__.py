@@ -1,0 +1,1 @@
+"""Checks and measurements on one GPU, which `.ci/gpu` runs."""

@@ -1,0 +1,107 @@
+"""Checks and measures the package on one GPU.
+
+.ci/gpu                       Lists the parts and jobs that have no rows yet.
+.ci/gpu steps islands         Runs these parts, and records their rows.
+.ci/gpu step-1b-muon          Runs a single job.
+.ci/gpu --toy steps           Rehearses a part on a CPU, and records nothing.
+.ci/gpu --record=rows.jsonl   Records the rows that another machine has written.
+"""
+
+import argparse
+from collections.abc import Sequence
+import json
+import os
+import pathlib
+import sys
+import tempfile
+
+from diloco_jax.telemetry.jsonl import Row
+from experiments import results
+from experiments.benchmarks.gpu import models
+from experiments.benchmarks.gpu import parts
+from experiments.benchmarks.gpu import rows
+from experiments.benchmarks.gpu import runner
+
+
+def _parser() -> argparse.ArgumentParser:
+  parser = argparse.ArgumentParser(
+    '.ci/gpu',
+    description=__doc__,
+    epilog='\n'.join(
+      f'{part}: {" ".join(x.name for x in jobs)}'
+      for part, jobs in parts.PARTS.items()
+    ),
+    formatter_class=argparse.RawDescriptionHelpFormatter,
+  )
+  add = parser.add_argument
+  add('names', nargs='*', metavar='PART', help='a part or a job')
+  add('--toy', action='store_true', help='rehearse at toy size on a CPU')
+  add('--out', type=pathlib.Path, default='runs/gpu', help='for logs and rows')
+  add('--limit_s', type=float, default=330, help='the most seconds of a part')
+  add('--commit', default=results.commit(), help='for a copy without git')
+  add('--record', type=pathlib.Path, help='a rows.jsonl to record')
+  return parser
+
+
+def _selected(names: Sequence[str], is_toy: bool) -> dict[str, list[parts.Job]]:
+  """Returns the named jobs by part. Raises ValueError for an unknown name."""
+  known = {x.name for jobs in parts.PARTS.values() for x in jobs}
+  if unknown := set(names) - known - parts.PARTS.keys():
+    raise ValueError(f'{min(unknown)} is neither a part nor a job; see --help')
+  selected = {}
+  for part, jobs in parts.PARTS.items():
+    own = [x for x in jobs if part in names or x.name in names]
+    if is_toy:
+      own = list(dict.fromkeys(x._replace(size=models.TOY) for x in own))
+    if own:
+      selected[part] = own
+  return selected
+
+
+def _show(outcome: runner.Outcome) -> None:
+  job, status, seconds, figures, log = outcome
+  lines = log.read_text('utf-8', 'replace').splitlines()
+  print(f'{job.name}: {status} after {seconds} s {json.dumps(figures)}')
+  if status == runner.OK:
+    shown = [x for x in lines if x.startswith('kernels:')][:6]
+  else:
+    shown = [*lines[-8:], f'The whole log is {log}.']
+  for line in shown:
+    print(f'  {line[:200]}', flush=True)
+
+
+def main() -> int:
+  parser = _parser()
+  args = parser.parse_args()
+  try:
+    selected = _selected(args.names, args.toy)
+    if args.record:
+      rows.record(rows.read(args.record))
+    machine = rows.machine(args.toy or not selected)
+  except (OSError, ValueError) as error:
+    parser.error(str(error))
+  if not selected:
+    print(*rows.coverage(), sep='\n')
+    return 0
+  if args.toy:
+    os.environ['JAX_PLATFORMS'] = 'cpu'
+  args.out.mkdir(parents=True, exist_ok=True)
+  found: list[Row] = []
+  with tempfile.TemporaryDirectory() as scratch:
+    for part, jobs in selected.items():
+      for outcome in runner.run(
+        jobs, args.out.resolve(), pathlib.Path(scratch), args.limit_s
+      ):
+        _show(outcome)
+        row = {'part': part, 'job': outcome.job.name, 'status': outcome.status}
+        row |= outcome.figures | {'commit': args.commit} | machine
+        with (args.out / 'rows.jsonl').open('a', encoding='utf-8') as file:
+          print(json.dumps(row), file=file)
+        found.append(row)
+  if not args.toy:
+    rows.record(found)
+  return int(any(x['status'] != runner.OK for x in found))
+
+
+if __name__ == '__main__':
+  sys.exit(main())
