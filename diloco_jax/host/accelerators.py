@@ -14,6 +14,7 @@ import pathlib
 import re
 import shutil
 import subprocess
+from typing import NamedTuple
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -23,6 +24,9 @@ CUDA_PLUGINS = ('jax_cuda13_plugin', 'jax_cuda12_plugin')
 # JAX fails to start a GPU if both are set.
 MEMORY_VARIABLES = ('XLA_PYTHON_CLIENT_MEM_FRACTION', 'XLA_CLIENT_MEM_FRACTION')
 SHARED_MEMORY = 0.9  # of a GPU, for all islands on it together
+CONTEXT_MIB = 1024  # What CUDA and its libraries take in each process.
+PINNED_VARIABLE = 'XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB'
+_PINNED_GIB = 64  # XLA's default limit for each GPU.
 GPU, TPU = 'GPU', 'TPU'
 CUDA_EXTRA = (
   '`cuda` (`cuda12` for a driver older than 580 or a compute capability below '
@@ -125,11 +129,44 @@ def most_memory() -> Iterator[None]:
     del os.environ[MEMORY_VARIABLES[0]]
 
 
-def memory_share(share: float) -> dict[str, str]:
-  """Returns the variable for a process that has this share of a GPU."""
-  if share >= 1:
+class Memory(NamedTuple):
+  """The memory of a GPU, in MiB."""
+
+  free: int
+  total: int
+
+
+def gpu_memory(found: tuple[str, ...]) -> Memory | None:
+  """Returns that of the fullest of these GPUs, or None if it is unknown."""
+  command = [
+    'nvidia-smi',
+    f'--id={",".join(found)}',
+    '--query-gpu=memory.free,memory.total',
+    '--format=csv,noheader,nounits',
+  ]
+  with contextlib.suppress(OSError, ValueError, subprocess.SubprocessError):
+    listed = subprocess.check_output(command, text=True, timeout=30)
+    return min(Memory(*map(int, x.split(','))) for x in listed.splitlines())
+  return None
+
+
+def memory_share(share: float, memory: Memory | None = None) -> dict[str, str]:
+  """Returns the variable for a process that has this share of the free memory."""
+  fraction = SHARED_MEMORY * min(1, share)
+  if memory is not None:
+    own = share * memory.free
+    fraction = min(fraction, max(own - CONTEXT_MIB, own / 2) / memory.total)
+  if fraction >= SHARED_MEMORY:
     return {}
-  return {MEMORY_VARIABLES[0]: f'{SHARED_MEMORY * share:.3f}'}
+  return {MEMORY_VARIABLES[0]: f'{max(fraction, 0.001):.3f}'}
+
+
+def pinned_bytes() -> float:
+  """Returns the pinned host memory that a copy of one GPU's arrays may take.
+
+  That is half of XLA's limit, because its pool grows in powers of two.
+  """
+  return float(os.environ.get(PINNED_VARIABLE, _PINNED_GIB)) * 2**30 / 2
 
 
 def missing_extras(dev: pathlib.Path = DEV) -> Iterator[str]:
@@ -176,18 +213,23 @@ def check_tpus(dev: pathlib.Path = DEV) -> None:
   raise UserError([Problem('launch.runtime', 'processes', expected, fix)])
 
 
-def job_environment(index: int, jobs: int) -> dict[str, str]:
-  """Returns the variables that give one of a sweep's jobs its part of the GPUs."""
+def job_environments(jobs: int) -> list[dict[str, str]]:
+  """Returns the variables that give each of a sweep's jobs its part of the GPUs.
+
+  The jobs divide the memory that is free, because a notebook may hold most of it.
+  """
   if _has_tpus(DEV):
     expected = '1, because one process has all TPU chips of a host'
     raise UserError([Problem('jobs', str(jobs), expected, '')])
   if not (found := gpus()):
-    return {}
-  own = 1 if users_fraction() else share(jobs, len(found))
-  return {
-    'CUDA_VISIBLE_DEVICES': ','.join(part(found, index, jobs)),
-    **memory_share(own),
-  }
+    return [{} for _ in range(jobs)]
+  memory = {}
+  if users_fraction() is None:
+    memory = memory_share(share(jobs, len(found)), gpu_memory(found))
+  return [
+    {'CUDA_VISIBLE_DEVICES': ','.join(part(found, k, jobs)), **memory}
+    for k in range(jobs)
+  ]
 
 
 def part[T](found: tuple[T, ...], index: int, count: int) -> tuple[T, ...]:

@@ -11,6 +11,11 @@ def available_bytes() -> int:
   return min([int(psutil.virtual_memory().available), *free])
 
 
+def spare_bytes() -> int:
+  """Returns the most that a copy for a checkpoint may take."""
+  return available_bytes() // 2
+
+
 def total_bytes() -> int:
   """Returns the most that any process could get here, including swap."""
   limits = [limit for limit, _ in cgroups.memory()]

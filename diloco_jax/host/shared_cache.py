@@ -165,8 +165,11 @@ def using(path: Folder) -> Iterator[None]:
   """Keeps all compiled programs in the shared cache."""
   _install()
   _stores.append(store := _store_in(path))
+  # JAX keeps these only beside a cache that it manages itself.
+  xla.autotuning_folders.append(autotuning := str(path / 'autotuning'))
   try:
     with xla.caching_small_programs():
       yield
   finally:
     _stores.remove(store)
+    xla.autotuning_folders.remove(autotuning)

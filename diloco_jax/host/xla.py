@@ -5,6 +5,7 @@ import contextlib
 import functools
 import os
 import re
+import threading
 
 import jax
 from jax.sharding import AbstractMesh
@@ -32,6 +33,9 @@ _OVERLAP = {
 # MaxText's benchmarks/xla_flags_library.py reports that libtpu rejects collective
 # fusion on v5p, which has these device kinds.
 _WITHOUT_FUSION = ('TPU v5', 'TPU v5p')
+# The folders in which steps keep XLA's autotuning results; the first one counts.
+autotuning_folders: list[str] = []
+_dispatch_locks: dict[jax.Device, threading.RLock] = {}
 
 
 def platform(mesh: Mesh | AbstractMesh) -> str:
@@ -43,6 +47,27 @@ def device_kind(mesh: Mesh | AbstractMesh) -> str:
   """Returns JAX's name of the devices, or 'cpu' if a mesh of shapes names none."""
   device = mesh.abstract_mesh.abstract_device
   return 'cpu' if device is None else str(device.device_kind)
+
+
+def programs_ahead(mesh: Mesh | AbstractMesh) -> int:
+  """Returns how many programs should be queued while the host reads a result.
+
+  CPUs abort if the collectives of two programs overlap, and gain nothing.
+  """
+  return 0 if platform(mesh) == 'cpu' else 2
+
+
+def dispatching(
+  mesh: Mesh | AbstractMesh,
+) -> contextlib.AbstractContextManager[object]:
+  """Returns the lock under which a thread dispatches a large program.
+
+  An accelerator reserves a program's temporary memory while it is dispatched, so
+  threads that share one could otherwise need that memory several times.
+  """
+  if not isinstance(mesh, Mesh) or platform(mesh) == 'cpu':
+    return contextlib.nullcontext()
+  return _dispatch_locks.setdefault(mesh.local_devices[0], threading.RLock())
 
 
 def has_bf16_units(mesh: Mesh | AbstractMesh) -> bool:
@@ -63,24 +88,30 @@ def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
   """
   if platform(mesh) == 'cpu':
     return cpu_compiler_options()
-  if not isinstance(mesh, Mesh) or mesh.size == 1:
+  if not isinstance(mesh, Mesh):
     return {}
+  wanted: dict[str, str | bool] = {}
+  if mesh.size > 1:
+    wanted |= dict.fromkeys(_OVERLAP.get(platform(mesh), ()), True)
+  if mesh.devices.flat[0].device_kind in _WITHOUT_FUSION:
+    wanted = {k: x for k, x in wanted.items() if 'collective_fusion' not in k}
+  if platform(mesh) == 'gpu' and autotuning_folders:
+    wanted['xla_gpu_per_fusion_autotune_cache_dir'] = autotuning_folders[0]
   given = os.environ.get('XLA_FLAGS', '') + os.environ.get(
     'LIBTPU_INIT_ARGS', ''
   )
   names = set(re.findall(r'xla_\w+', given))
-  wanted = [x for x in _OVERLAP.get(platform(mesh), ()) if x not in names]
-  if mesh.devices.flat[0].device_kind in _WITHOUT_FUSION:
-    wanted = [x for x in wanted if 'collective_fusion' not in x]
-  return {x: True for x in wanted if _accepts(mesh, x)}
+  return {
+    k: x for k, x in wanted.items() if k not in names and _accepts(mesh, k, x)
+  }
 
 
 @functools.cache
-def _accepts(mesh: Mesh, option: str) -> bool:
+def _accepts(mesh: Mesh, option: str, value: str | bool) -> bool:
   whole = jax.NamedSharding(mesh, jax.P())
   argument = jax.ShapeDtypeStruct((), 'float32', sharding=whole)
   try:
-    jax.jit(lambda x: x).lower(argument).compile({option: True})
+    jax.jit(lambda x: x).lower(argument).compile({option: value})
   except (jax.errors.JaxRuntimeError, ValueError):
     return False
   return True

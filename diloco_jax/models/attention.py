@@ -383,7 +383,10 @@ def _cudnn(
   is_native = window and causal and documents_BxL is None
   rows, length, heads, _ = q.shape
   mask = None if is_native else _visible(documents_BxL, length, window)
-  is_mapped = placement.ISLAND in jax.sharding.get_abstract_mesh().axis_names
+  # Islands that share all their devices take turns instead.
+  is_mapped = (
+    jax.sharding.get_abstract_mesh().shape.get(placement.ISLAND, 1) > 1
+  )
   if mask is not None and documents_BxL is not None and is_mapped:
     # JAX cannot vmap the kernel over a mask that the heads share.
     mask = jnp.broadcast_to(mask, (rows, heads, length, length))

@@ -395,9 +395,15 @@ def _sharing(run: RunConfig, task: Task | None) -> device_memory.Sharing:
   devices = run.island_count if run.mesh.topology else jax.local_device_count()
   if run.launch.runtime == 'virtual':
     devices = _machine_devices(run)
-  return device_memory.sharing(
-    run, devices, task is not None and assembly.evaluates_on_island(run, task)
+  if task is None:
+    return device_memory.sharing(run, devices)
+  has_accelerators = run.launch.runtime in ('processes', 'ray') and bool(
+    run.mesh.topology or accelerators.gpus()
   )
+  on_island = assembly.evaluates_on_island(run, task) or (
+    has_accelerators and assembly.is_slow_on_cpu(run, task)
+  )
+  return device_memory.sharing(run, devices, on_island)
 
 
 def _machine_devices(run: RunConfig) -> int:

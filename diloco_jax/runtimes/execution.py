@@ -53,6 +53,7 @@ class Execution(NamedTuple):
   is_resumed: bool
   is_command: bool  # A command shows its progress, and needs no parameters.
   is_trial: bool = False  # Nothing will read its models.
+  needs_islands: bool = True  # Whether `Ending.islands` will be read.
 
 
 class Ending(NamedTuple):
@@ -157,6 +158,7 @@ def execute[Outcome](
       is_resumed=prepared.again,
       is_command=task is None,
       is_trial=caller.is_trial,
+      needs_islands=isinstance(caller, Call),
     )
     if execution.is_command:
       process.choose_log(run, 'launcher', 0)

@@ -15,6 +15,7 @@ import jax.numpy as jnp
 from jax.sharding import Sharding
 import numpy as np
 
+from diloco_jax.host import accelerators
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage.arrays import Lazy
 from diloco_jax.storage.arrays import StoredArray
@@ -193,14 +194,34 @@ def _copy_program(leaves: list[jax.Array]) -> jax.stages.Wrapped:
   )
 
 
+def fits_pinned_memory(tree: PyTree) -> bool:
+  """Returns whether XLA allows the pinned memory that `copy` takes for each GPU."""
+  on_gpus = (
+    x
+    for x in jax.tree.leaves(tree)
+    if is_placed(x) and next(iter(x.sharding.device_set)).platform == 'gpu'
+  )
+  size = sum(
+    math.prod(without_replicas(x).shard_shape(x.shape)) * x.dtype.itemsize
+    for x in on_gpus
+  )
+  return bool(size <= accelerators.pinned_bytes())
+
+
 def copy(tree: Any) -> Any:
   """A tree that the next step does not donate; enqueued, not waited for.
 
-  It runs at step boundaries: naming the leaves takes longer, and can wait.
+  It runs at step boundaries: naming the leaves takes longer, and can wait. Only
+  a copy that is too large for pinned memory waits, and yields NumPy arrays.
   """
   leaves, treedef = jax.tree_util.tree_flatten(tree)
   arrays = [x for x in leaves if isinstance(x, jax.Array)]
-  fresh = iter(_copy_program(arrays)(arrays))
+  if all(x.is_fully_addressable for x in arrays) and not fits_pinned_memory(
+    arrays
+  ):
+    fresh = (np.array(x) if is_placed(x) else jnp.copy(x) for x in arrays)
+  else:
+    fresh = (x for x in _copy_program(arrays)(arrays))
   return treedef.unflatten(
     next(fresh) if isinstance(x, jax.Array) else copy_lib.copy(x)
     for x in leaves

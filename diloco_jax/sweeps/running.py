@@ -240,6 +240,8 @@ class JobProcesses:
   def __init__(self) -> None:
     # A job's index and the number of jobs decide its cores and GPUs.
     self._idle: dict[tuple[int, int], futures.Executor] = {}
+    # Later, the idle processes would hide how much GPU memory is free.
+    self.environments = functools.cache(accelerators.job_environments)
 
   def __enter__(self) -> Self:
     return self
@@ -266,7 +268,7 @@ def attempts[Item, Result](
     yield from ((x, *_attempt(work, x)) for x in items)
     return
   cores = sorted(getattr(os, 'sched_getaffinity', lambda _: ())(0))
-  environments = [accelerators.job_environment(k, jobs) for k in range(jobs)]
+  environments = (processes or JobProcesses()).environments(jobs)
   idle = processes._idle if processes else {}
   free: queue.SimpleQueue[int] = queue.SimpleQueue()
   for k in range(jobs):

@@ -154,9 +154,9 @@ class Combiner:
     """Measures the contributions with tokens. Their norms may be left out."""
     return agreement.measure(deltas, norms or [*map(agreement.norm, deltas)])
 
-  def not_finite(self, values: Mapping[str, PyTree]) -> list[str]:
-    """Returns the names of the tensors that hold NaN or infinity."""
-    return [name for name, x in values.items() if not np.isfinite(x).all()]
+  def are_finite(self, tensors: Sequence[PyTree]) -> np.ndarray | jax.Array:
+    """Returns whether each tensor is free of NaN and infinity, without waiting."""
+    return np.array([np.isfinite(x).all() for x in tensors])
 
   def placed(self, state: PyTree) -> PyTree:
     """Returns new parameters or a new outer state where merges expect them."""

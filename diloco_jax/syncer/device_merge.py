@@ -287,9 +287,10 @@ class OnDevice(combining.Combiner):
     mean = sum(x.norm for x in deltas) / len(deltas)
     return _Measurement(mean, directions, squares)
 
-  def not_finite(self, values: Mapping[str, PyTree]) -> list[str]:
-    are_finite = np.asarray(_are_finite([*values.values()]))
-    return [k for k, x in zip(values, are_finite, strict=True) if not x]
+  def are_finite(self, tensors: Sequence[PyTree]) -> jax.Array:
+    flags: jax.Array = _are_finite(tensors)
+    flags.copy_to_host_async()
+    return flags
 
   def placed(self, state: PyTree) -> PyTree:
     # Arrays that are committed to no device would have their own compilation.

@@ -7,6 +7,7 @@ On a mesh of several devices, it must run on the training thread, between two st
 import collections
 from collections.abc import Callable, Iterable, Iterator, Sequence
 import math
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,7 @@ import numpy as np
 
 from diloco_jax.data import entry
 from diloco_jax.data.samples import Lease
+from diloco_jax.host import xla
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import scalars
@@ -57,6 +59,15 @@ def _in_turn(
     number += 1
   if len(errors) == len(leases):
     raise errors[0]
+
+
+class _Dispatched(NamedTuple):
+  """A held-out batch that the devices have been given."""
+
+  number: int
+  batch: PyTree
+  tokens: int
+  measured: dict[str, jax.Array]
 
 
 class ModelEvaluation:
@@ -109,7 +120,9 @@ class ModelEvaluation:
     if any(np.ndim(x) and len(x) % parts for x in jax.tree.leaves(batch)):
       measure, where = self._measure_replicated, model.replicated
     placed = self._placed(batch, where)
-    return dict(measure(params, state, placed, model.frozen, np.int32(number)))
+    with xla.dispatching(model.mesh):
+      found = measure(params, state, placed, model.frozen, np.int32(number))
+    return dict(found)
 
   def _placed(self, batch: PyTree, where: jax.sharding.Sharding) -> PyTree:
     """A program moves a batch to one device with less overhead than `device_put`."""
@@ -174,7 +187,8 @@ class ModelEvaluation:
       number, batch = numbered
       placed = self._placed(batch, self._model.batch_sharding)
       frozen = self._model.frozen
-      new = self._follow(params, state, placed, frozen, np.int32(number))
+      with xla.dispatching(self._model.mesh):
+        new = self._follow(params, state, placed, frozen, np.int32(number))
       # CPUs abort if the collectives of two programs overlap.
       return jax.block_until_ready(new)
 
@@ -197,6 +211,24 @@ class ModelEvaluation:
       trained,
     )
 
+  def _dispatched(
+    self, params: PyTree, state: PyTree, batches: Iterable[PyTree]
+  ) -> Iterator[_Dispatched]:
+    """Yields each batch once later ones keep the devices busy while it is read."""
+    ahead = xla.programs_ahead(self._model.mesh)
+    waiting: collections.deque[_Dispatched] = collections.deque()
+    for number, batch in enumerate(batches):
+      tokens = validation.batch_tokens(self._model.task, batch)
+      if not tokens:  # Its means are 0 / 0.
+        continue
+      measured = self._measured(params, state, batch, number)
+      for x in measured.values() if ahead else ():
+        x.copy_to_host_async()
+      waiting.append(_Dispatched(number, batch, tokens, measured))
+      if len(waiting) > ahead:
+        yield waiting.popleft()
+    yield from waiting
+
   def evaluate(
     self, params: PyTree, batches: Iterable[PyTree], state: PyTree
   ) -> dict[str, float]:
@@ -209,11 +241,9 @@ class ModelEvaluation:
     sums: dict[str, float] = {}
     total = 0
     skipped: dict[int, int] = {}  # The tokens of each batch that is left out.
-    for number, batch in enumerate(batches):
-      tokens = validation.batch_tokens(self._model.task, batch)
-      if not tokens:  # Its means are 0 / 0.
-        continue
-      measured = self._measured(params, state, batch, number)
+    for number, batch, tokens, measured in self._dispatched(
+      params, state, batches
+    ):
       if not math.isfinite(measured['loss']) and self._is_void(batch, number):
         skipped[number] = tokens
         continue

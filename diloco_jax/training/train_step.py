@@ -6,6 +6,7 @@ all call one step with their own states. Only the training thread calls it.
 """
 
 from collections.abc import Callable
+import contextlib
 import functools
 from typing import NamedTuple
 
@@ -107,16 +108,17 @@ class TrainStep:
       batch = self.place(batch, state.step)
     global_step, fraction = self.optimizer.progress(state)
     schedule = np.array([self.optimizer.rate(state), fraction], np.float32)
-    (params, optimizer, model), loss, metrics, history = self._step(
-      (params, state.optimizer, state.model),
-      self.model.frozen,
-      batch,
-      self._counts.of(batch),
-      state.key,
-      np.array([state.island, state.step, global_step], np.int32),
-      np.concatenate([schedule, self._update.scalars]),
-      state.gradient_history,
-    )
+    with self._dispatching:
+      (params, optimizer, model), loss, metrics, history = self._step(
+        (params, state.optimizer, state.model),
+        self.model.frozen,
+        batch,
+        self._counts.of(batch),
+        state.key,
+        np.array([state.island, state.step, global_step], np.int32),
+        np.concatenate([schedule, self._update.scalars]),
+        state.gradient_history,
+      )
     state = state._replace(
       optimizer=optimizer,
       model=model,
@@ -140,6 +142,10 @@ class TrainStep:
     if layout != self._accepted_layout:
       validation.check_alike(_shapes(batch), self.batch_shapes, step)
       self._accepted_layout = layout
+
+  @functools.cached_property
+  def _dispatching(self) -> contextlib.AbstractContextManager[object]:
+    return xla.dispatching(self.model.mesh)
 
   @property
   def carry(self) -> tuple[PyTree, PyTree, PyTree]:

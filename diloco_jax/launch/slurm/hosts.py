@@ -55,6 +55,7 @@ class SlurmHosts(hosts.Hosts):
     self._refused_at = -math.inf
     self._refusal = self._told = ''
     self.devices_each = options.gpu_count * options.nodes
+    self.has_accelerators = self.devices_each > 0
 
   def has_room(self, role: str, index: int) -> bool:
     """Returns whether Slurm answers and would accept the job."""

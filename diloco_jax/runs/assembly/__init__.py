@@ -67,6 +67,7 @@ from diloco_jax.training.trainer import Trainer
 # Up to this many parameters, optimizing `init` takes longer than running it.
 _SMALL_MODEL = 1 << 22
 _LARGE_MODEL = 500_000_000
+_SLOW_EVALUATION_FLOPS = 1e12
 
 
 def make_task(
@@ -222,6 +223,13 @@ def evaluates_on_island(run: RunConfig, task: Task) -> bool:
     sum(x.size for x in jax.tree.leaves(model_shapes(task, run.seed)))
     >= _LARGE_MODEL
   )
+
+
+def is_slow_on_cpu(run: RunConfig, task: Task) -> bool:
+  """Returns whether the periodic evaluations should use the islands' accelerators."""
+  size = sum(x.size for x in jax.tree.leaves(model_shapes(task, run.seed)))
+  flops = 2 * size * run.metrics.eval_tokens
+  return run.metrics.eval_on == 'auto' and flops > _SLOW_EVALUATION_FLOPS
 
 
 def make_trainer(

@@ -65,8 +65,8 @@ def _of_group(
     metrics = {k: jnp.asarray(x, jnp.float32) for k, x in metrics.items()}
     return loss.astype(jnp.float32), new, metrics
 
-  # Some callbacks refuse `vmap`.
-  with contextlib.suppress(NotImplementedError, ValueError):
+  # Some callbacks refuse `vmap`, and so does cuDNN's attention with a mask.
+  with contextlib.suppress(NotImplementedError, TypeError, ValueError):
     return tokens, jax.vmap(one)((parts, keys))
   try:
     return tokens, jax.lax.map(one, (parts, keys))

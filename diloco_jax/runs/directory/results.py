@@ -34,8 +34,12 @@ def of(
   folder: pathlib.Path, summary: Row, params: PyTree, islands: Iterable[PyTree]
 ) -> RunResult:
   """Returns the result of a run whose summary has just been written."""
-  own = [jax.device_get(x) for x in islands if x is not None]
-  mean = jax.tree.map(lambda *x: np.mean(np.stack(x), 0), *own) if own else None
+  total, count = None, 0
+  for own in (x for x in islands if x is not None):
+    own = jax.tree.map(np.array, own)
+    total = jax.tree.map(np.add, total, own) if count else own
+    count += 1
+  mean = jax.tree.map(lambda x: x / count, total)
   return stored(folder, params)._replace(summary=summary, islands_mean=mean)
 
 

@@ -184,11 +184,7 @@ def peak(parts: Parts, temporary_bytes: int) -> int:
 def host(planned: Layout, placement: Placement) -> Parts:
   """Returns what the host holds, apart from saving and from planned crashes."""
   count, model = islands(planned.run), 4 * sum(planned.partition.sizes)
-  indices = len({x.island for x in _stays(planned.run)})
-  found = {
-    'the initial and the exported model': 2 * model,
-    'the last parameters of each island': indices * model,
-  }
+  found = {'the initial and the exported model': 2 * model}
   if not placement.has_exchange:
     copies = 2 + planned.run.sync.error_feedback
     found['anchors and messages'] = count * copies * model

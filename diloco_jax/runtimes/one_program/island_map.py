@@ -1,4 +1,4 @@
-"""Maps an inner optimizer over the islands of a program."""
+"""Maps a gradient or an inner optimizer over the islands of a program."""
 
 from collections.abc import Callable
 
@@ -16,6 +16,36 @@ def _has_branch(jaxpr: core.Jaxpr) -> bool:
     x.primitive.name == 'cond'
     or any(map(_has_branch, core.jaxprs_in_params(x.params)))
     for x in jaxpr.eqns
+  )
+
+
+def stacked(
+  mesh: Mesh | AbstractMesh, function: Callable[..., PyTree], *arguments: PyTree
+) -> PyTree:
+  """Applies a function to all islands at once, if `jax.vmap` can map it."""
+  try:
+    return jax.vmap(function, spmd_axis_name=ISLAND)(*arguments)
+  except TypeError:  # JAX cannot map cuDNN's attention over a mask.
+    if mesh.shape[ISLAND] > 1:
+      raise
+  return taking_turns(mesh, function, *arguments)
+
+
+def taking_turns(
+  mesh: Mesh | AbstractMesh, function: Callable[..., PyTree], *arguments: PyTree
+) -> PyTree:
+  """Like `stacked`, with the temporary memory of one island on each device."""
+  ways = mesh.shape[ISLAND]
+  if ways == 1:
+    return jax.lax.map(lambda x: function(*x), arguments)
+  turns = jax.tree.map(
+    lambda x: x.reshape(ways, len(x) // ways, *x.shape[1:]).swapaxes(0, 1),
+    arguments,
+  )
+  mapped = jax.vmap(function, spmd_axis_name=ISLAND)
+  found = jax.lax.map(lambda x: mapped(*x), turns)
+  return jax.tree.map(
+    lambda x: x.swapaxes(0, 1).reshape(ways * len(x), *x.shape[2:]), found
   )
 
 

@@ -93,9 +93,9 @@ def traced(run: RunConfig) -> tuple[Program, jax.stages.Traced]:
   program = Program(
     run, task, sharding.make_program_mesh(run.mesh, run.island_count, devices)
   )
-  return program, program.trace(
-    preparation.blank_batch(task) or assembly.first_batch(task)
-  )
+  batch = preparation.blank_batch(task) or assembly.first_batch(task)
+  limit = estimate.chip_limit(run, program.trainer)
+  return program, program.fitted(batch, limit)
 
 
 def _held(program: Program) -> dict[str, int]:

@@ -24,6 +24,8 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import xla
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
+from diloco_jax.runs.memory import device_memory
+from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program import island_map
 from diloco_jax.runtimes.one_program import merges as merges_lib
 from diloco_jax.runtimes.one_program import method
@@ -70,6 +72,8 @@ class Program:
   Attributes:
     trainer: That of one island, which also evaluates the global model.
     shapes: The carry as shapes with shardings.
+    takes_turns: Whether islands that share devices compute their gradients one after
+      the other. `fitted` decides that.
   """
 
   def __init__(
@@ -90,6 +94,7 @@ class Program:
       tx: Replaces the method for `start`.
     """
     self.task, self.mesh = task, mesh
+    self.takes_turns = False
     self.trainer = trainer = assembly.make_trainer(run, task, mesh, workdir)
     self._warmup = (
       run.branch.step,
@@ -246,9 +251,12 @@ class Program:
       jax.random.fold_in(key, before.step), self.run.island_count
     )
     gradients = functools.partial(self.trainer.model.gradients, frozen=frozen)
-    (grads, losses, metrics), updated = jax.vmap(
-      gradients, spmd_axis_name=sharding.ISLAND
-    )(params, model_state, batches, keys, counts)
+    over_islands = (
+      island_map.taking_turns if self.takes_turns else island_map.stacked
+    )
+    (grads, losses, metrics), updated = over_islands(
+      self.mesh, gradients, params, model_state, batches, keys, counts
+    )
     params, state = update(grads, losses)
     is_applied = state.skipped == before.skipped
     own = {'grad_norm': jax.vmap(optax.tree.norm)(grads)}
@@ -306,7 +314,7 @@ class Program:
       np.zeros(2, np.float32),
     )
     step = jax.jit(
-      self._inner_step,
+      functools.partial(Program._inner_step, self),  # It is traced anew.
       out_shardings=(self._shardings, self._replicated),
       donate_argnums=0,
       compiler_options=xla.step_options(self.mesh),
@@ -318,11 +326,22 @@ class Program:
       *(placed_model.with_shardings(x, self._replicated) for x in small),
     )
 
+  def fitted(self, batch: PyTree, limit: int) -> jax.stages.Traced:
+    """Like `trace`, but islands take turns if their stack exceeds `limit` bytes."""
+    self.takes_turns = False
+    traced = self.trace(batch)
+    shares_devices = self.run.island_count > self.mesh.shape[sharding.ISLAND]
+    if limit and shares_devices and isinstance(self.mesh, Mesh):
+      stack = tpu_compiler.compile_step(traced)
+      self.takes_turns = bool(stack.too_large) or stack.bytes > limit
+    return self.trace(batch) if self.takes_turns else traced
+
   def compile(self, batch: PyTree) -> jax.stages.Compiled:
     if hoisting.is_debugging():
       text = "JAX's debugging flags name no line with one_program"
       logs.tell(logs.WARNING, f'{text}; {train_step.DEBUG_ADVICE}')
-    compiled: jax.stages.Compiled = self.trace(batch).lower().compile()
+    traced = self.fitted(batch, device_memory.limit(self.trainer))
+    compiled: jax.stages.Compiled = traced.lower().compile()
     self._compiled = compiled
     return compiled
 

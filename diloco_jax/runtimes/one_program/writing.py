@@ -2,12 +2,12 @@
 
 from concurrent import futures
 import contextlib
-import os
 import pathlib
 import socket
 
 import jax
 
+from diloco_jax.host import accelerators
 from diloco_jax.host import host_memory
 from diloco_jax.runtimes.one_program.hosts import Hosts
 from diloco_jax.storage import arrays
@@ -22,10 +22,6 @@ MODEL, STATE = 'model', 'state'  # The groups of a checkpoint.
 _Groups = dict[str, dict[str, jax.Array]]
 _Written = dict[str, arrays.Digests]
 
-_MEMORY_SHARE = 0.5  # Of a host's available memory, for the copy.
-_PINNED_LIMIT = 'XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB'
-_PINNED_DEFAULT_GIB = 64
-
 
 def _copy_bytes(groups: _Groups) -> int:
   """Returns the host memory that `named.copy` takes in this process."""
@@ -36,15 +32,6 @@ def _copy_bytes(groups: _Groups) -> int:
       for x in leaves
     ]
   return sharding.device_bytes(leaves) * jax.local_device_count()
-
-
-def _room() -> float:
-  """Returns the bytes that the copies on this host may take."""
-  room = _MEMORY_SHARE * host_memory.available_bytes()
-  if jax.default_backend() != 'gpu':
-    return room
-  pinned_gib = float(os.environ.get(_PINNED_LIMIT, _PINNED_DEFAULT_GIB))
-  return min(room, pinned_gib * 2**30)
 
 
 class Writer:
@@ -102,7 +89,9 @@ class Writer:
     needed = sum(
       x for name, x in self._hosts.gather((host, own)) if name == host
     )
-    room = _room()
+    room: float = host_memory.spare_bytes()
+    if not named.fits_pinned_memory(groups):
+      room = min(room, accelerators.pinned_bytes() * jax.local_device_count())
     if needed > room:
       logs.tell(
         logs.WARNING,

@@ -75,6 +75,11 @@ _FLAGS = (
     'An evaluator evaluates only the exported model, on its own devices.',
   ),
   (
+    'evaluates',
+    False,
+    'An island does the periodic evaluations, and its launcher the final one.',
+  ),
+  (
     'held',
     False,
     'After its imports, an island waits for an empty line on stdin.',
@@ -326,6 +331,9 @@ def _island(args: types.SimpleNamespace) -> int:
 
   shared = _configuration(args.workdir)
   run = overrides.of_island(shared, args.index)
+  if args.evaluates:
+    metrics = dataclasses.replace(run.metrics, eval_on='island')
+    run = dataclasses.replace(run, metrics=metrics)
   process.choose_log(run, 'island', args.index)
   address = args.address or discovery.addresses(run, args.workdir)
   token = discovery.read_token(RunDir(args.workdir).token)
@@ -368,6 +376,7 @@ def _island(args: types.SimpleNamespace) -> int:
     shares_core=shares_core,
     peers=peers,
     streams=Streams(args.workdir),
+    evaluates_finally=not args.evaluates,
   )
   outcome = island_role.run_incarnation(context)
   fields = {'reason': outcome.reason, 'steps': outcome.steps}

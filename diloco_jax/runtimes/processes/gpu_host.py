@@ -14,12 +14,15 @@ class GpuHost(hosts.Hosts):
   """This machine; islands have its GPUs, everybody else its CPU."""
 
   shares_devices = False
+  has_accelerators = True
 
   def __init__(self, found: tuple[str, ...], run: RunConfig):
     """`found` as `gpus` gives them."""
     self._gpus = found
     self._run = run
     self._users_fraction = accelerators.users_fraction()
+    # It is read before any island holds memory.
+    self._memory = accelerators.gpu_memory(found)
     self.devices_each = max(1, len(found) // run.island_count)
 
   def start(self, order: hosts.Order) -> hosts.Started:
@@ -40,7 +43,7 @@ class GpuHost(hosts.Hosts):
     elif 'cpu' not in os.environ['JAX_PLATFORMS']:  # The host has work too.
       told['JAX_PLATFORMS'] = os.environ['JAX_PLATFORMS'] + ',cpu'
     if self._users_fraction is None and order.role == ISLAND:
-      told |= accelerators.memory_share(self._share(own))
+      told |= accelerators.memory_share(self._share(own), self._memory)
     return told
 
   def _share(self, own: RunConfig) -> float:

@@ -44,6 +44,7 @@ class Hosts:
   is_local = True  # Neither Ray nor a scheduler places the processes.
   shares_cores = True  # all is on this machine, each island on one of its cores
   shares_devices = True  # islands compute on what this process has too
+  has_accelerators = False  # Every island has some, which the evaluator lacks.
   # Of each island; 0: its processes have as many as this one, or as Ray gives.
   devices_each = 0
   # Islands are jobs of a scheduler, which starts all ranks together. Their

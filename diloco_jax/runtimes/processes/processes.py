@@ -94,7 +94,10 @@ class Processes:
     table: ProcessTable,
     tell: Any,
     hosts: hosts_lib.Hosts,
+    *,
+    islands_evaluate: bool = False,
   ):
+    self._islands_evaluate = islands_evaluate
     self._run = run
     self._workdir = workdir
     self._table = table
@@ -166,6 +169,8 @@ class Processes:
     ]  # fmt: skip
     if final:
       words.append('--final')
+    if kind == ISLAND and self._islands_evaluate:
+      words.append('--evaluates')
     if held:
       words.append('--held')
     if coordinator:

@@ -111,6 +111,11 @@ class RayHosts(hosts.Hosts):
     self._cluster = cluster
     self._wait_s = run.launch.ray_wait_s
     self._needs = needs(run, cluster.resources())
+    self.has_accelerators = all(
+      x.topology or 'GPU' in x.resources
+      for (role, _), x in self._needs.items()
+      if role == ISLAND
+    )
     # Ray reserves a slice by labels that only running nodes have, so that the
     # reservation alone makes an autoscaler add none.
     if bundles := _tpu_hosts(self._needs.values()):

@@ -68,15 +68,26 @@ class TrainingRun:
     self._clock = discovery.clock(workdir)
     self._table = ProcessTable(RunDir(workdir).processes, self._clock.now)
     self._view, self._progress = follow(run, workdir)
+    self._on_island = assembly.evaluates_on_island(run, task)
+    # Islands then evaluate periodically, and the export is evaluated at the end.
+    self._is_periodic_on_island = (
+      hosts.has_accelerators
+      and not self._on_island
+      and assembly.is_slow_on_cpu(run, task)
+    )
     self._processes = processes.Processes(
-      run, workdir, self._table, self._progress.note, hosts
+      run,
+      workdir,
+      self._table,
+      self._progress.note,
+      hosts,
+      islands_evaluate=self._is_periodic_on_island,
     )
     self._supervisor = Supervisor(
       run, workdir, self._processes, self._view, self._progress.note
     )
     self._has_room = True
-    self._on_island = assembly.evaluates_on_island(run, task)
-    if self._on_island:
+    if self._on_island or self._is_periodic_on_island:
       self._supervisor.evaluators.clear()
     self.refusals: list[str] = []  # Why no island could start.
     self._evaluation: evaluator_role.Evaluation | None = None
@@ -127,7 +138,7 @@ class TrainingRun:
       supervisor.start_others()
       return self._watch()
     first = supervisor.start_first(supervisor.islands[0])
-    if not supervisor.evaluators and not self._on_island:
+    if hosts.shares_devices and not self._on_island:
       aside(self._begin_evaluation)
     # One island compiles, the others find its work in the cache.
     ready = RunDir(self._workdir).ready(0)
@@ -217,12 +228,12 @@ class TrainingRun:
       self._progress.note('no island has finished the final evaluation')
       if self._has_one_host():
         self._supervisor.evaluate_on_island()
-    if self._evaluation is None and not self._supervisor.evaluators:
+    if self._on_island:
       return
     self._progress.note('evaluating the final model on the held-out set')
     if self._evaluation is None:
-      if self._is_worth_accelerators():
-        self._supervisor.evaluate_on_island()
+      if self._is_periodic_on_island or self._is_worth_accelerators():
+        self._supervisor.evaluate_on_island(uses_devices=self._has_one_host())
       else:
         self._supervisor.finish_evaluation()
       self._view.poll()

@@ -356,13 +356,13 @@ class Supervisor:
       self._processes.poll()
       time.sleep(POLL_S)
 
-  def evaluate_on_island(self) -> None:
+  def evaluate_on_island(self, *, uses_devices: bool = True) -> None:
     """Evaluates the exported model on island 0's devices, or else on the CPU."""
     processes = self._processes
     for child in processes.running(EVALUATOR):
       processes.kill(child, EXIT_STOPPED)
     path = RunDir(self._workdir).heartbeat(EVALUATOR, 0)
-    for on_island in (True, False):
+    for on_island in (True, False) if uses_devices else (False,):
       if on_island and not processes.hosts.has_room(ISLAND, 0):
         continue
       child = processes.start_final_evaluator(on_island=on_island)

@@ -112,6 +112,7 @@ class Context:
   # Whether its data differs from the run's. None: if it has its own source.
   has_own_data: bool | None = None
   may_evaluate: bool = True
+  evaluates_finally: bool = True  # Otherwise, its launcher sees to that.
   is_invited: bool = False
   supplied: pathlib.Path | None = None  # The files that the syncer has sent.
   # Returns a folder with the model state of a syncer on another disk.
@@ -520,6 +521,8 @@ def _chores(context: Context, trainer: Trainer, island: Island) -> list[_Chore]:
       on_progress=context.on_step,
       should_leave=context.should_leave,
       site=context.data.site_key(island.index) if context.data.is_site else '',
+      workdir=context.workdir,
+      evaluates_finally=context.evaluates_finally,
     )
     schedule.begin()
     chores.append(schedule)

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import json
 import math
+import pathlib
 import threading
 import time
 
@@ -24,9 +25,12 @@ from diloco_jax.island.hook import Island
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.method import callbacks
+from diloco_jax.runs.saved_models import tensor_list
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.storage import named
+from diloco_jax.storage import parameters
 from diloco_jax.storage import structure
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
@@ -76,8 +80,11 @@ class Schedule:
     on_progress: Callable[[], None],
     should_leave: Callable[[], str],
     site: str = '',
+    workdir: pathlib.Path | None = None,
+    evaluates_finally: bool = True,
   ):
     self._site = site
+    self._workdir, self._evaluates_finally = workdir, evaluates_finally
     self._callback = callbacks.Callback(run)
     self._state: PyTree = None  # The model state of the last evaluation.
     self._first_loss: float | None = None  # Of the site.
@@ -138,9 +145,9 @@ class Schedule:
     with self._paused():
       self._is_over = True
       self._wait_for_sending()
-      if not self._should_leave() and (
-        self._site or not self._ask(attachments.CLAIM, '')
-      ):
+      if self._should_leave() or not (self._site or self._evaluates_finally):
+        return
+      if self._site or not self._ask(attachments.CLAIM, ''):
         self._evaluate(final=True)
         self._wait_for_sending()
         self._send_model_state()
@@ -223,9 +230,21 @@ class Schedule:
     ):
       logs.tell(logs.WARNING, text)
 
+  def _exact(self, step: int, received: PyTree) -> PyTree:
+    """Returns the export if it is on this disk, because broadcasts may be lossy."""
+    if self._workdir is None or RunDir(self._workdir).shards.exists():
+      return received
+    has_log = RunDir(self._workdir).syncer_tape.exists()
+    if not has_log or evaluator_role.exported_step(self._workdir) != step:
+      return received
+    shapes = tensor_list.in_float32(self._trainer.param_shapes)
+    return parameters.load(RunDir(self._workdir).model, shapes)
+
   def _evaluate(self, *, final: bool) -> None:
     metrics, began = self._metrics, time.monotonic()
     step, model = self._island.global_model()
+    if final and not self._site:
+      model = self._exact(step, model)
     logs.remark('evaluation', f'evaluating the global model of step {step}')
     measure = functools.partial(self._measure, model)
     if self._site:

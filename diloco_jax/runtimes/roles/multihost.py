@@ -26,6 +26,7 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import accelerators
+from diloco_jax.host import host_memory
 from diloco_jax.host import heartbeat
 from diloco_jax.host import sockets
 from diloco_jax.island.multihost import group
@@ -56,6 +57,9 @@ def initialize(seat: Seat) -> str:
   host, port = _split(seat.coordinator)
   if host and not seat.rank:
     host = as_others_know(host)
+  # Several processes can copy a checkpoint only to pinned memory.
+  host_gib = host_memory.total_bytes() >> 30
+  os.environ.setdefault(accelerators.PINNED_VARIABLE, str(2 * host_gib))
   with _without_proxy(), accelerators.most_memory():
     if host:
       jax.distributed.initialize(

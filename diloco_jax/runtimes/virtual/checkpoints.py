@@ -7,6 +7,7 @@ resume cuts the logs back, and restarts every machine from those arrays.
 
 from collections.abc import Iterator, Mapping
 import contextlib
+import functools
 import hashlib
 import itertools
 import json
@@ -47,6 +48,7 @@ from diloco_jax.runtimes.virtual.engine.restart import Moment
 from diloco_jax.runtimes.virtual.engine.restart import Restart
 from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.runtimes.virtual.records import Records
+from diloco_jax.runtimes.virtual.writing import Writer
 from diloco_jax.storage import checkpoints
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Stored
@@ -195,9 +197,13 @@ class Resume(NamedTuple):
 class Checkpoints:
   """The checkpoints from which an unfinished virtual run resumes."""
 
-  def __init__(self, planned: assembly.Layout, workdir: pathlib.Path) -> None:
+  def __init__(
+    self, planned: assembly.Layout, workdir: pathlib.Path, writer: Writer
+  ) -> None:
     run = self._run = planned.run
     self._workdir = workdir
+    self._writer = writer
+    self._is_saved = False  # Whether the newest attempt is on disk.
     self._due_at = math.inf
     self._has_told = False  # Of slow saves.
     plan = [conditions.faults(run, warns=False), conditions.pool(run)]
@@ -316,29 +322,47 @@ class Checkpoints:
       'logs': log_positions.note(self._workdir),
     }
 
-  def save(self, world: World, contents: Contents, records: Records) -> bool:
-    """Writes a checkpoint between two events, and returns whether it is on disk."""
+  def start(
+    self,
+    world: World,
+    contents: Contents,
+    records: Records,
+    *,
+    waits: bool = False,
+  ) -> None:
+    """Copies the state between two events, and has it written."""
+    self._writer.finish()
+    self._is_saved = False
     if is_between_states(world):
-      return False
-    began, is_saved = time.monotonic(), False
+      return
+    began = time.monotonic()
     try:
       groups, document = self._contents(world, contents, records)
-      size = sum(
-        x.nbytes for x in jax.tree.leaves([*map(dict, groups.values())])
-      )
+      arrays = {name: dict(x) for name, x in groups.items()}
+      size = sum(x.nbytes for x in jax.tree.leaves(arrays))
       if size > (free := shutil.disk_usage(self._workdir).free):
         raise OSError(
           f'it needs {logs.bytes_text(size)}, and {logs.bytes_text(free)} are free'
         )
     except OSError as error:
       logs.tell(logs.WARNING, f'a checkpoint is skipped: {error}')
-    else:
-      with contextlib.suppress(OSError, ValueError):  # `on_skip` has said why.
-        self._folder.save(groups, json.loads(json.dumps(document)))
-        is_saved = True
-        mirrors.upload_soon(self._workdir)
+      self._wait(time.monotonic() - began)
+      return
+    self._due_at = math.inf
+    write = functools.partial(self._write, json.dumps(document), began)
+    self._writer.start(write, arrays, waits=waits)
+
+  def _write(self, document: str, began: float, groups: Groups) -> None:
+    with contextlib.suppress(OSError, ValueError):  # `on_skip` has said why.
+      self._folder.save(groups, json.loads(document))
+      self._is_saved = True
+      mirrors.upload_soon(self._workdir)
     self._wait(time.monotonic() - began)
-    return is_saved
+
+  def save(self, world: World, contents: Contents, records: Records) -> bool:
+    """Like `start`, but waits, and returns whether the checkpoint is on disk."""
+    self.start(world, contents, records, waits=True)
+    return self._is_saved
 
   def delete(self) -> None:
     """Removes the checkpoints of a run that has finished."""

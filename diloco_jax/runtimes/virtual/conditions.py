@@ -16,6 +16,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.syncer import schedule
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.method import methods
@@ -243,10 +244,25 @@ def alters_payloads(scenario: Scenario) -> bool:
   return not (is_known and scenario.has_task)
 
 
+def checkpoint_horizon_s(scenario: Scenario) -> float:
+  """Returns a time after which an undisturbed island has a newer checkpoint."""
+  settings, compute = scenario.settings, scenario.compute
+  saving_s = scenario.disk.checkpoint_s
+  interval_s = schedule.interval_s(
+    settings.limits.checkpoint_every_s, saving_s, settings.checkpoint_share
+  )
+  step_s = max([compute.slowest_s, *(x for _, _, x in compute.slowdowns)])
+  is_noisy = compute.step_cv or scenario.disk.cv
+  return math.inf if is_noisy else 2 * (interval_s + step_s + saving_s)
+
+
 class Restarts:
   """Tells until when a fault may make a process read its simulated checkpoint."""
 
-  def __init__(self, all_faults: Sequence[plan.Fault]) -> None:
+  def __init__(
+    self, all_faults: Sequence[plan.Fault] = (), horizon_s: float = math.inf
+  ) -> None:
+    self._faults, self._horizon_s = all_faults, horizon_s
     is_known = all(x.kind in KINDS for x in all_faults)
     self._always = not is_known
     restarted = {x.target for x in all_faults if x.kind not in _HARMLESS}
@@ -260,6 +276,13 @@ class Restarts:
 
   def may_read(self, index: int, now: float) -> bool:
     """A restarted syncer may also need islands that have already ended."""
-    return self.may_read_snapshot(now) or now <= self._until.get(
+    is_in_time = self.may_read_snapshot(now) or now <= self._until.get(
       index, -math.inf
     )
+    # Far from any fault, a newer checkpoint replaces this one before it is read.
+    is_near = any(
+      x.at - self._horizon_s <= now <= x.at + x.lasts + QUIET_S
+      for x in self._faults
+      if x.target in (index, plan.SYNCER)
+    )
+    return self._always or (is_in_time and is_near)

@@ -66,6 +66,8 @@ class Contents:
     trainings: The inner training of each island's newest process.
     vacant: The islands whose machine a trace has taken.
     now: Returns the simulated time.
+    is_awaited: Returns whether an evaluation is about to read the parameters of a
+      data-parallel job.
     last_state: The run's model state while no island has taken a step.
   """
 
@@ -75,8 +77,11 @@ class Contents:
     task: Task,
     workdir: pathlib.Path,
     writes_models: bool = True,
+    keeps_islands: bool = True,
   ) -> None:
     self.writes_models = writes_models
+    self._keeps_islands = keeps_islands
+    self.is_awaited: Callable[[], bool] = bool
     run = self._run = planned.run
     self._planned = planned
     self._task = task
@@ -92,7 +97,7 @@ class Contents:
     self.callback = callbacks.Callback(run)
     self.on_merge: Callable[[a.Merge, Sequence[PyTree]], None] = lambda *_: None
     self.placement = virtual_memory.Placement()
-    self._restarts = conditions.Restarts(())
+    self._restarts = conditions.Restarts()
     self._islands: dict[int, islands.Island] = {}
     self._watcher: Watcher | None = None  # A new syncer repeats no warning.
     # Islands with the same settings and devices share one compiled step.
@@ -128,7 +133,9 @@ class Contents:
 
   def prepare(self, scenario: Scenario) -> None:
     """Decides where the exchange runs, and which checkpoints anything can read."""
-    self._restarts = conditions.Restarts(scenario.faults)
+    self._restarts = conditions.Restarts(
+      scenario.faults, conditions.checkpoint_horizon_s(scenario)
+    )
     self._data_of = scenario.data_of
     devices = self._usable_devices()
     compiled = self.shared.train_step.compiled
@@ -274,14 +281,13 @@ class Contents:
     if (before := self._islands.get(index)) and before.is_released:
       before.params = None  # The run's result has its successor's.
     self.assign_devices(index)
-    # An evaluation of data parallelism reads the parameters of the finished step.
-    is_alone = self._planned.settings.data_parallel
     self._islands[index] = islands.Island(
       self._start,
       self._fragments(index),
       self._training(index),
       saved,
-      overlaps=not (is_alone or hoisting.is_debugging()),
+      overlaps=lambda: not (hoisting.is_debugging() or self.is_awaited()),
+      keeps_params=self._keeps_islands,
       keeps_checkpoint=lambda: self._restarts.may_read(index, self.now()),
     )
     return self._islands[index]

@@ -19,6 +19,7 @@ from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual.contents import Contents
+from diloco_jax.runtimes.virtual.writing import Writer
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import reader
@@ -44,11 +45,14 @@ class Evaluation:
     task: Task,
     contents: Contents,
     workdir: pathlib.Path,
+    writer: Writer,
     *,
     keeps: bool,
   ) -> None:
     self._keeps = keeps and bool(run.checkpoint.every_s)
     self._run = run
+    self._writer = writer
+    self._best_loss = best_model.kept_loss(workdir)
     self._task = task
     self._contents = contents
     self._shared, self.callback = contents.shared, contents.callback
@@ -118,8 +122,15 @@ class Evaluation:
         writer.row(**row)
       self._sites.on_evaluation(row)
       losses[key] = row[sites.LOSS]
+    self._writer.finish()  # The kept model's losses are read from the disk.
     if keeps and best_model.suits_sites(self._workdir, losses, self._sites):
-      best_model.keep(self._workdir, params, step, losses)
+      self._keep(params, step, losses)
+
+  def _keep(self, params: PyTree, step: int, losses: dict[str, float]) -> None:
+    write = functools.partial(
+      best_model.keep, self._workdir, step=step, losses=losses
+    )
+    self._writer.start(write, params)
 
   def evaluate(
     self, params: PyTree, step: int, now: float, *, final: bool
@@ -143,8 +154,9 @@ class Evaluation:
     else:
       measured = measure_on(metrics.final_eval_tokens)
       loss = measured['loss']
-    if self._keeps and not self._sites.losses:
-      best_model.offer(self._workdir, params, step, loss)
+    if self._keeps and not self._sites.losses and loss < self._best_loss:
+      self._best_loss = loss
+      self._keep(params, step, {'': loss})
     return self.callback.on_evaluation(
       measured, step, params, self._shared.frozen, state
     )

@@ -1,7 +1,9 @@
 """An island's arrays and inner steps in virtual time.
 
-A step is dispatched when it begins in simulated time, and is read when it ends.
-Nothing changes an island's arrays in between, so the islands of different devices
+A step is dispatched when it begins in simulated time, and is read when it has ended
+and the next one has begun.
+
+Nothing changes an island's arrays during a step, so the islands of different devices
 train at the same time, and the protocol sees what it would if they took turns.
 """
 
@@ -102,6 +104,7 @@ class Training:
     self._batches: Iterator[PyTree] = self._feed
     self._following: PyTree = None  # A batch that `is_exhausted` has read.
     self._error: BaseException | None = None  # Of an unfinished step.
+    self._ended: Dispatched | None = None  # Until its loss is read.
 
   def put(self, params: PyTree) -> PyTree:
     return self._step.model.put(params)
@@ -207,25 +210,31 @@ class Training:
         self._error = error
     return params
 
-  def step(self, params: PyTree, step: int) -> tuple[PyTree, int, float | None]:
+  def step(self, params: PyTree, step: int) -> tuple[PyTree, int, None]:
     if self._error is not None:
       raise self._error
     if self.pending is None:
       params = self._dispatch(params, is_early=False)
-    assert self.pending and self._state and self._start
-    done, self.pending = self.pending, None
+    assert self.pending and self._state
+    self._ended, self.pending = self.pending, None
     self.extra = self._state.as_extra()
+    return params, self._ended.tokens, None
+
+  def read_loss(self, step: int) -> float | None:
+    """Waits for the step that has ended, and returns None if it was skipped."""
+    assert self._ended and self._start
+    done, self._ended = self._ended, None
     # NumPy reads a scalar in half the time that `float` takes.
     self.metrics = {k: np.asarray(x) for k, x in done.metrics.items()}
     if math.isfinite(loss := float(np.asarray(done.loss))):
       self._skips.applied()
       self.recency = next(self._order)
       self.standing = self.standing.after(step, loss)
-      return params, done.tokens, loss
+      return loss
     self.metrics = {}
     self.skipped.append((step, done.samples))
     self._skips.skipped(self._start.island, step, done.samples)
-    return params, done.tokens, None
+    return None
 
   def newest_extra(self) -> Extra:
     """Returns the state after the last step that was dispatched."""
@@ -250,7 +259,8 @@ class Island(array_backend.ArrayIsland):
     trainer: Training,
     saved: SavedIsland | None,
     *,
-    overlaps: bool,
+    overlaps: Callable[[], bool],
+    keeps_params: bool,
     keeps_checkpoint: Callable[[], bool],
   ) -> None:
     """Takes the arguments of `ArrayIsland`.
@@ -260,7 +270,9 @@ class Island(array_backend.ArrayIsland):
       fragments: The island's anchors.
       trainer: Its inner training.
       saved: The checkpoint that it starts from.
-      overlaps: Whether a step may be dispatched before it ends in simulated time.
+      overlaps: Returns whether the next step may be dispatched now, before it ends
+        in simulated time.
+      keeps_params: Whether the run's result needs its last parameters.
       keeps_checkpoint: Returns whether anything may read a checkpoint of now.
     """
     strategy = fragments.strategy
@@ -272,6 +284,7 @@ class Island(array_backend.ArrayIsland):
     )
     self.is_released = False
     self._overlaps = overlaps
+    self._keeps_params = keeps_params
     self._keeps_checkpoint = keeps_checkpoint
 
   @property
@@ -285,7 +298,7 @@ class Island(array_backend.ArrayIsland):
 
   def start_step(self) -> None:
     self._forget_expected()
-    if self._overlaps:
+    if self._overlaps():
       self.params = self.trainer.start(self.params)
 
   def expect_capture(self, fragment: int) -> None:
@@ -295,6 +308,9 @@ class Island(array_backend.ArrayIsland):
   def step(self, step: int) -> tuple[int, float | None]:
     self._forget_expected()
     return super().step(step)
+
+  def read_loss(self, step: int) -> float | None:
+    return self.trainer.read_loss(step)
 
   def stage(self, action: a.Stage, value: PyTree) -> bool:
     if self._resident is None:
@@ -327,10 +343,13 @@ class Island(array_backend.ArrayIsland):
       jax.device_get(memory),
     )
 
-  def release(self) -> None:
-    """Moves the parameters, which the run's result averages, to the host."""
+  def release(self, *, has_finished: bool) -> None:
+    """Frees the devices. At the end of the run, no other island needs them."""
     self.is_released = True
-    self.params = jax.tree.map(np.array, self.params)
+    if not self._keeps_params:
+      self.params = None
+    elif not has_finished:
+      self.params = jax.tree.map(np.array, self.params)
     self.trainer.release()
     self._fragments.clear()
     self._forget_expected()

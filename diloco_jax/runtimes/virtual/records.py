@@ -4,9 +4,6 @@ from collections.abc import Sequence
 import math
 import pathlib
 
-import jax
-import numpy as np
-
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.island.state import IslandState
@@ -53,6 +50,13 @@ def _store_of(world: World) -> Store:
 def _arrays_of(host: IslandHost) -> islands.Island:
   assert isinstance(host.contents, islands.Island)
   return host.contents
+
+
+def _own_step(world: World) -> int:
+  """Returns the global step of a data-parallel job's island."""
+  host = world.islands[0]
+  step: int = world.settings.first_step + host.step - host.state.step_offset
+  return step
 
 
 class _Rows(list[jsonl.Row]):
@@ -144,11 +148,12 @@ class Records(Observer):
         assert isinstance(old, IslandState) and isinstance(new, IslandState)
         host = world.islands[int(who.partition('/')[2])]
         own = _arrays_of(host)
+        if own.trainer.skipped:  # A merge may be the cause.
+          _store_of(world).raise_if_not_finite()
         self._step(name, event, old, new, own.trainer)
         self._watch_loss(world, new.island, new.incarnation, event.loss)
         if world.settings.data_parallel:  # It publishes its model only rarely.
-          step = world.settings.first_step + host.step - new.step_offset
-          self._evaluate_if_due(world, step, own.params)
+          self._evaluate_if_due(world, _own_step(world), own.params)
     for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields)
       if world.scenario.pool and kind in ('joined', 'lapsed'):
@@ -176,12 +181,19 @@ class Records(Observer):
       self._islands[name].flush()
       self._writers[name].release()
 
+  def _is_due(self, step: int) -> bool:
+    return 0 < self._evaluate_every <= step - self.evaluated_step
+
+  def awaits_parameters(self, world: World) -> bool:
+    """Returns whether it will evaluate a data-parallel job's finished step."""
+    return bool(world.settings.data_parallel) and self._is_due(_own_step(world))
+
   def _evaluate_if_due(
     self, world: World, step: int, params: PyTree = None
   ) -> None:
-    if 0 < self._evaluate_every <= step - self.evaluated_step:
+    if self._is_due(step):
       self._row(world.syncer.state, world)  # It has the traffic so far.
-      self.evaluate(world, step, jax.tree.map(np.array, params), final=False)
+      self.evaluate(world, step, params, final=False)
 
   def report_merge(
     self, world: World, action: a.Merge, deltas: Sequence[PyTree]
@@ -284,9 +296,10 @@ class Records(Observer):
       for name in self._islands:
         self._end_row(name)
     found = {}
+    _store_of(world).raise_if_not_finite()
     with evaluation.only_warning():
       if params is None:
-        params = _store_of(world).parameters(self._contents.shared.param_shapes)
+        params = _store_of(world).in_place(self._contents.shared.param_shapes)
       found = self._evaluator.evaluate(
         params, global_step, world.kernel.now, final=final
       )

@@ -43,6 +43,7 @@ from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.runtimes.virtual.evaluation import Evaluation
 from diloco_jax.runtimes.virtual.records import Records
 from diloco_jax.runtimes.virtual.supervision import Supervisor
+from diloco_jax.runtimes.virtual.writing import Writer
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import summary as summary_lib
@@ -76,6 +77,7 @@ class Virtual(execution_lib.Runtime):
   # There are no checkpoints if the directory is temporary.
   _checkpoints: Checkpoints | None = dataclasses.field(init=False, default=None)
   _resume: Resume | None = dataclasses.field(init=False, default=None)
+  _writer: Writer = dataclasses.field(init=False)
   # A signal has arrived too late to stop the run.
   _is_interrupted: bool = dataclasses.field(init=False, default=False)
 
@@ -104,9 +106,12 @@ class Virtual(execution_lib.Runtime):
     return shared_cache.folder()
 
   def restore(self, execution: Execution) -> None:
+    self._writer = Writer()
     if execution.is_kept:
       virtual_runs.mark_resumable(execution.folder)
-      self._checkpoints = Checkpoints(self._checked.planned, execution.folder)
+      self._checkpoints = Checkpoints(
+        self._checked.planned, execution.folder, self._writer
+      )
       self._resume = self._checkpoints.go_back()
       assert self._checked.opening is not None
       is_resumed = self._resume is not None
@@ -117,7 +122,13 @@ class Virtual(execution_lib.Runtime):
     planned = self._checked.planned
     _tell_of_trace(run)
     pooled = assembly.with_workers(run, task)
-    contents = Contents(planned, pooled, folder, not execution.is_trial)
+    contents = Contents(
+      planned,
+      pooled,
+      folder,
+      writes_models=not execution.is_trial,
+      keeps_islands=execution.needs_islands,
+    )
     step = contents.shared.train_step
     contents.streams.add_loss(-1, step.model.task, step.batch_shapes)
     calm = conditions.configured(
@@ -127,7 +138,10 @@ class Virtual(execution_lib.Runtime):
     assert scenario.settings == planned.settings
     contents.prepare(scenario)
     has_syncer = contents.placement.has_syncer
-    with contextlib.nullcontext() if has_syncer else placing.on_host():
+    with (
+      contextlib.nullcontext() if has_syncer else placing.on_host(),
+      contextlib.closing(self._writer),
+    ):
       return self._simulate(scenario, pooled, contents, folder)
 
   def _simulate(
@@ -141,7 +155,9 @@ class Virtual(execution_lib.Runtime):
     planned, resume = self._checked.planned, self._resume
     run, is_kept = planned.run, self._checkpoints is not None
     keeps = is_kept and contents.writes_models
-    evaluation = Evaluation(run, task, contents, folder, keeps=keeps)
+    evaluation = Evaluation(
+      run, task, contents, folder, self._writer, keeps=keeps
+    )
     if self.evaluate and resume is None:
       evaluation.evaluate_start()
     restart = resume and resume.restart(planned, contents)
@@ -173,6 +189,7 @@ class Virtual(execution_lib.Runtime):
     if self.evaluate:
       records.evaluate(world, world.syncer.state.global_step, final=True)
     records.close(world)
+    self._writer.finish()
     whole = assembly.with_frozen(run, task, folder, params)
     own = [host.contents.params for host in world.islands.values()]
     is_abandoned = world.syncer.state.ending.end_reason == INTERRUPTED
@@ -233,6 +250,7 @@ def _train(
   if contents.callback.wants_merges:
     contents.on_merge = functools.partial(records.report_merge, world)
   contents.vacant = world.pool.vacant
+  contents.is_awaited = functools.partial(records.awaits_parameters, world)
   # A signal takes effect between two events, and so never within a merge.
   with process.catching_signals(
     lambda reason: supervisor.stop(world, is_urgent=reason != INTERRUPTED),

@@ -100,7 +100,7 @@ class Supervisor(Observer):
 
   def _save_if_due(self, world: World) -> None:
     if self._checkpoints is not None and self._checkpoints.is_due:
-      self._checkpoints.save(world, self._contents, self._records)
+      self._checkpoints.start(world, self._contents, self._records)
 
   def _progress(self, world: World, now: float) -> str:
     assert self._first is not None

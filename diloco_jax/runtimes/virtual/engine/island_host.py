@@ -3,6 +3,7 @@
 import collections
 from collections.abc import Callable
 import dataclasses
+import functools
 from typing import Any, NamedTuple
 
 from diloco_jax.chaos import plan
@@ -298,20 +299,22 @@ class IslandHost(Host):
     self.after(took, done)
     return self._since + took
 
-  def _make_step(self) -> float | None:
-    """Applies the next step to the arrays and returns its loss."""
+  def _make_step(self) -> Callable[[], float | None]:
+    """Applies the next step to the arrays. The result waits for its loss."""
     self.step += 1
     tokens, loss = self.contents.step(self.step)
     self.tokens += tokens
     steps = self.step - (self.restored.step if self.restored else 0)
     self._closing = steps == self.world.scenario.loop_steps
-    return loss
+    if self._overlapping is None:
+      return lambda: loss
+    return functools.partial(self._overlapping.read_loss, self.step)
 
   def _enqueue(self) -> None:
     """Dispatches a step; its boundary follows once few enough are left."""
     if not self.begun:
       return
-    loss = self._make_step()
+    loss = self._make_step()()
     self._queue.append((self.step, self.tokens, loss))
     if len(self._queue) == 1:
       self._run_step(self._dequeue)
@@ -342,16 +345,16 @@ class IslandHost(Host):
     if stalled:
       self.after(stalled, self._step_done)
       return
-    loss = self._make_step()
+    read_loss = self._make_step()
     took = self.kernel.now - self._since
-    finished = (self.step, self.tokens, took, loss)
+    finished = (self.step, self.tokens, took)
     lag_s = self.world.scenario.compute.lag_s
     if lag_s:
-      self.after(lag_s, self._finished, *finished)
+      self.after(lag_s, self._finished, *finished, read_loss())
       self._boundary()
       return
-    self._boundary()
-    self._finished(*finished)
+    self._boundary()  # It starts the next step, so the devices have work.
+    self._finished(*finished, read_loss())
 
   def _finished(
     self, step: int, tokens: int, took: float, loss: float | None
@@ -379,7 +382,7 @@ class IslandHost(Host):
     self.end()
     self.world.crashed(self)
     if self._overlapping is not None:
-      self._overlapping.release()
+      self._overlapping.release(has_finished=self.stopped == 'finished')
       self.values.clear()
     if self.connection is not None:
       self.world.network.end(self.connection)

@@ -74,8 +74,11 @@ class Overlapping(Protocol):
   def expect_capture(self, fragment: int) -> None:
     """Dispatches a capture that the boundary after that step may order."""
 
-  def release(self) -> None:
-    """Frees the devices, because the process has ended."""
+  def read_loss(self, step: int) -> float | None:
+    """Waits for the last call of `step`, which itself returns no loss."""
+
+  def release(self, *, has_finished: bool) -> None:
+    """Frees the devices, because the process has ended, maybe with the run."""
 
 
 class Theta(NamedTuple):
