@@ -77,7 +77,7 @@ def has_bf16_units(mesh: Mesh | AbstractMesh) -> bool:
     capability = getattr(mesh.devices.flat[0], 'compute_capability', '')
     major = capability.partition('.')[0]
     return major.isdecimal() and int(major) >= 8
-  return device_kind(mesh) != 'cpu'
+  return device_kind(mesh) not in ('cpu', 'Tesla T4')  # `plan` has no devices.
 
 
 def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:

@@ -8,12 +8,12 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.algorithm import isotropic
+from diloco_jax.algorithm import muon
 from diloco_jax.algorithm.tensors import Tensor
 from diloco_jax.config import resume
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.training import inner_optimizer
-from diloco_jax.training import muon
 from tests.migrations import earlier
 
 MODELS = {

@@ -82,6 +82,23 @@ class AcceleratorsTest(parameterized.TestCase):
     self.assertEqual(host.environment(order), {'JAX_PLATFORMS': 'cpu'})
 
 
+@pytest.mark.parametrize(
+  ('listed', 'jobs', 'fraction'),
+  [
+    ('140000, 143771', 2, '0.450'),
+    ('35000, 143771', 2, '0.115'),  # A notebook holds three quarters.
+    ('15000, 15360', 8, '0.061'),  # Each CUDA context needs its part.
+    ('[N/A], [N/A]', 2, '0.450'),
+  ],
+)
+def test_jobs_divide_the_free_memory(monkeypatch, listed, jobs, fraction):
+  monkeypatch.setattr(accelerators, 'gpus', lambda: ('0',))
+  monkeypatch.setattr(subprocess, 'check_output', lambda *_, **__: listed)
+  assert accelerators.job_environments(jobs) == jobs * [
+    {'CUDA_VISIBLE_DEVICES': '0', 'XLA_PYTHON_CLIENT_MEM_FRACTION': fraction}
+  ]
+
+
 class GangTest(absltest.TestCase):
   def test_processes_of_an_island_do_not_share_a_gpu(self):
     config = config_lib.default_config()

@@ -15,7 +15,7 @@ from diloco_jax.host import xla
 )
 def test_only_v5p_goes_without_collective_fusion(monkeypatch, kind, fusions):
   monkeypatch.delenv('LIBTPU_INIT_ARGS', raising=False)
-  monkeypatch.setattr(xla, '_accepts', lambda mesh, option: True)
+  monkeypatch.setattr(xla, '_accepts', lambda *_: True)
   devices = np.array([mock.Mock(platform='tpu', device_kind=kind)] * 4)
   mesh = mock.Mock(spec=jax.sharding.Mesh, devices=devices, size=4)
   options = xla.step_options(mesh)

@@ -6,6 +6,9 @@ There the host's memory is not the device's, steps are in flight while the host
 goes on, and a donated buffer is written to at once.
 """
 
+import os
+from unittest import mock
+
 from absl.testing import absltest
 from absl.testing import parameterized
 import jax
@@ -20,6 +23,7 @@ from diloco_jax.island.exchange.device_ops import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.runs import assembly
+from diloco_jax.storage import named
 from diloco_jax.transport import base as transport
 from tests.island.exchanges import Fragments
 
@@ -126,6 +130,16 @@ class AcceleratorTest(parameterized.TestCase):
       np.testing.assert_array_equal(x, theta[name])
       if offload:
         self.assertEqual(x.sharding.memory_kind, 'pinned_host')
+
+  def test_a_copy_beyond_the_limit_of_pinned_memory_is_a_numpy_array(self):
+    if self.device.platform != 'gpu':
+      self.skipTest('only GPUs have this limit')
+    x = jax.device_put(np.arange(1 << 20, dtype=np.float32), self.device)
+    self.assertEqual(named.copy(x).sharding.memory_kind, 'pinned_host')
+    with mock.patch.dict(os.environ, XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB='0.001'):
+      copy = named.copy(x)
+    self.assertIsInstance(copy, np.ndarray)
+    np.testing.assert_array_equal(copy, x)
 
   def test_what_waits_for_an_adoption_takes_nothing_of_the_device(self):
     trainer, _ = make_trainer(self.device)

@@ -6,28 +6,31 @@ import numpy as np
 import pytest
 
 from diloco_jax.models import cross_entropy
+from diloco_jax.training import flops
 
 RNG = np.random.default_rng(0)
 FEATURES, HEAD = RNG.normal(size=(3, 7, 4)), RNG.normal(size=(4, 5))
-TARGETS, WEIGHTS = RNG.integers(0, 5, (3, 7)), RNG.random((3, 7))
+TARGETS, MASK = RNG.integers(0, 5, (3, 7)), RNG.random((3, 7)) < 0.7
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize('chunk', [-1, 0, 1, 4, 7, 21])
 def test_values_and_gradients(chunk):
   def total(features, head):
-    scores = cross_entropy.scores(features, head, jnp.array(TARGETS), chunk)
-    return jnp.sum(scores.losses * WEIGHTS), scores
+    scores = cross_entropy.scores(
+      features, head, jnp.array(TARGETS), MASK, chunk
+    )
+    return 0.3 * scores.loss, scores
 
   gradients, scores = jax.jit(jax.grad(total, (0, 1), has_aux=True))(
     FEATURES, HEAD
   )
   odds = np.exp(FEATURES @ HEAD)
   chances, wanted = odds / odds.sum(-1, keepdims=True), np.eye(5)[TARGETS]
-  slopes = (chances - wanted) * WEIGHTS[..., None]
+  slopes = (chances - wanted) * 0.3 * MASK[..., None]
   expected = (
-    -np.log((chances * wanted).sum(-1)),
-    chances.argmax(-1) == TARGETS,
+    -np.log((chances * wanted).sum(-1))[MASK].sum(),
+    (chances.argmax(-1) == TARGETS)[MASK].sum(),
     slopes @ HEAD.T,
     np.einsum('bld,blv->dv', FEATURES, slopes),
   )
@@ -35,9 +38,40 @@ def test_values_and_gradients(chunk):
     np.testing.assert_allclose(got, want, atol=1e-5)
 
 
+def total(features, head, chunk, changes=None):
+  rows = None if changes is None else cross_entropy.Rows((1, 3), changes)
+  targets = jnp.array(TARGETS)
+  return cross_entropy.scores(features, head, targets, MASK, chunk, rows).loss
+
+
+@pytest.mark.parametrize(('trained', 'products'), [((0, 1), 3), ((0,), 2)])
+def test_each_logit_is_computed_once_and_a_frozen_head_has_no_gradient(
+  trained, products
+):
+  gradient = jax.grad(lambda x, y: total(x, y, 7), trained)
+  traced = jax.make_jaxpr(gradient)(FEATURES, HEAD)
+  assert flops.count(traced.jaxpr) == products * 2 * TARGETS.size * HEAD.size
+
+
+@pytest.mark.integration
+def test_chunks_have_second_derivatives_and_those_of_changed_rows():
+  def derivatives(chunk):
+    gradient = jax.grad(lambda x, y, z: total(x, y, chunk, z), (0, 1, 2))
+    point = FEATURES, HEAD, FEATURES[0, :2]
+    return jax.jit(lambda *x: jax.jvp(gradient, x, x))(*point)
+
+  jax.tree.map(
+    lambda x, y: np.testing.assert_allclose(x, y, atol=1e-4),
+    derivatives(4),
+    derivatives(-1),
+  )
+
+
 def head_gradient(chunk):
   def total(head, features, targets):
-    return cross_entropy.scores(features, head, targets, chunk).losses.sum()
+    return cross_entropy.scores(
+      features, head, targets, targets >= 0, chunk
+    ).loss
 
   return jax.jit(jax.grad(total))
 

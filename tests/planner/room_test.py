@@ -98,26 +98,6 @@ def test_the_links_carry_a_faster_step():
   )
 
 
-@pytest.mark.parametrize(
-  ('settings', 'is_advised'),
-  [
-    ({}, True),
-    ({'inner.muon_bf16': True}, False),
-    ({'inner.optimizer': 'adamw'}, False),
-    ({'mesh.topology': 'v5e:2x2'}, False),
-    ({'mesh.topology': ''}, False),
-  ],
-)
-def test_bfloat16_is_advised_only_for_muon_on_gpus(settings, is_advised):
-  config = config_lib.default_config()
-  config.update_from_flattened_dict(
-    {'inner.optimizer': 'muon', 'mesh.topology': 'h100:1'} | settings
-  )
-  advice = estimate.precision_advice(config_lib.resolve(config))
-  text = _text(_plan(0.5, precision_advice=advice))
-  assert ('--config.inner.muon_bf16=True' in text) == is_advised
-
-
 def test_small_sizes_are_shown_in_mebibytes():
   assert ' 0.000 ' not in _text(_tiny())
   assert [*report.table('x', {'a': 1 << 19})][:2] == [

@@ -9,11 +9,11 @@ import numpy as np
 import optax
 import pytest
 
+from diloco_jax.algorithm import muon
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.models.transformer import Transformer
-from diloco_jax.training import muon
 from diloco_jax.training.inner_optimizer import inner_optimizer
 from diloco_jax.training.inner_optimizer import schedule
 from diloco_jax.training.options import InnerOptions

@@ -1,7 +1,6 @@
 """Compares Muon on meshes of eight CPU devices with Optax's on one device."""
 
 import collections
-import dataclasses
 import re
 
 import jax
@@ -11,6 +10,7 @@ jax.config.update('jax_num_cpu_devices', 8)
 import jax.numpy as jnp  # noqa: E402
 import numpy as np  # noqa: E402
 
+from diloco_jax.algorithm import muon  # noqa: E402
 from diloco_jax.runtimes.one_program import island_map  # noqa: E402
 from diloco_jax.training import flops  # noqa: E402
 from diloco_jax.training import sharding  # noqa: E402
@@ -57,6 +57,19 @@ def shardings(mesh, *islands):
   }
 
 
+def placed(where, bf16=False, shapes=None):
+  """Returns Muon as a trainer with these shardings calls it."""
+  shapes = shapes or {name: shape for name, (shape, _) in TENSORS.items()}
+  params = frozenset((k, shapes[k], x) for k, x in (where or {}).items())
+  tx = inner_optimizer(MUON)
+
+  def update(*arguments):
+    with muon.hardware(muon.Hardware(bf16, params, sharding.AXES)):
+      return tx.update(*arguments)
+
+  return tx._replace(update=update)
+
+
 def assert_close(found, expected):
   def compare(x, y):
     assert np.linalg.norm(x - y) <= 1e-5 * np.linalg.norm(y)
@@ -93,7 +106,7 @@ def check_cost():
       )
     }
     where = {name: x.sharding for name, x in shapes.items()}
-    tx = inner_optimizer(MUON, shardings=where)
+    tx = placed(where, shapes={name: x.shape for name, x in shapes.items()})
     traced = jax.jit(lambda x, tx=tx: tx.update(x, tx.init(x), x)[0]).trace(
       shapes
     )
@@ -106,13 +119,12 @@ def check_cost():
 
 def check_bf16(exact):
   """The setting changes every matrix slightly, with and without a mesh."""
-  options = dataclasses.replace(MUON, muon_bf16=True)
   params, grads = drawn(0), drawn(1)
   state = jax.device_get(inner_optimizer(MUON).init(params))
   expected = jax.device_get(exact(grads, state, params)[0])
   mesh = sharding.make_mesh(sharding.MeshOptions(**MESHES[-2]))
   for where in None, shardings(mesh):
-    tx = inner_optimizer(options, shardings=where)
+    tx = placed(where, bf16=True)
     assert jax.tree.structure(tx.init(params)) == jax.tree.structure(state)
     found = jax.jit(tx.update)(jax.device_put(grads, where), state, params)[0]
     for name, x in jax.device_get(found).items():
@@ -126,20 +138,20 @@ def main():
   update = jax.jit(plain.update)
   for sizes in MESHES:
     where = shardings(sharding.make_mesh(sharding.MeshOptions(**sizes)))
-    tx = inner_optimizer(MUON, shardings=where)
+    tx = placed(where)
     state = jax.device_get(plain.init(drawn(0)))
     assert jax.tree.structure(tx.init(drawn(0))) == jax.tree.structure(state)
     check(jax.jit(tx.update), update, state, where)
 
   without_matrices = {'embed': drawn(0)['embed']}
-  tx = inner_optimizer(MUON, shardings={'embed': where['embed']})
+  tx = placed({'embed': where['embed']})
   jax.eval_shape(
     tx.update, without_matrices, tx.init(without_matrices), without_matrices
   )
 
   options = sharding.MeshOptions(data=2, fsdp=2)
   mesh = sharding.make_program_mesh(options, 4, jax.devices())
-  tx = inner_optimizer(MUON, shardings=shardings(mesh))
+  tx = placed(shardings(mesh))
   check(
     jax.jit(island_map.over_islands(mesh, tx.update)),
     jax.jit(jax.vmap(plain.update)),

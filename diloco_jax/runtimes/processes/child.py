@@ -313,6 +313,14 @@ def _load_in_turn(args: types.SimpleNamespace, shares_core: bool) -> None:
     _load()
 
 
+def _of_island(shared: RunConfig, args: types.SimpleNamespace) -> RunConfig:
+  run = overrides.of_island(shared, args.index)
+  if not args.evaluates:
+    return run
+  metrics = dataclasses.replace(run.metrics, eval_on='island')
+  return dataclasses.replace(run, metrics=metrics)
+
+
 def _island(args: types.SimpleNamespace) -> int:
   shares_core = args.core >= 0
   _load_in_turn(args, shares_core)
@@ -330,10 +338,7 @@ def _island(args: types.SimpleNamespace) -> int:
   from diloco_jax.runtimes.sites import following
 
   shared = _configuration(args.workdir)
-  run = overrides.of_island(shared, args.index)
-  if args.evaluates:
-    metrics = dataclasses.replace(run.metrics, eval_on='island')
-    run = dataclasses.replace(run, metrics=metrics)
+  run = _of_island(shared, args)
   process.choose_log(run, 'island', args.index)
   address = args.address or discovery.addresses(run, args.workdir)
   token = discovery.read_token(RunDir(args.workdir).token)
@@ -381,11 +386,8 @@ def _island(args: types.SimpleNamespace) -> int:
   outcome = island_role.run_incarnation(context)
   fields = {'reason': outcome.reason, 'steps': outcome.steps}
   disk.write_atomic(run_dir.outcome(args.index), json.dumps(fields))
-  logs.tell(
-    'ended',
-    f'island {args.index}: {outcome.reason} after {outcome.steps} steps',
-    fields,
-  )
+  text = f'island {args.index}: {outcome.reason} after {outcome.steps} steps'
+  logs.tell('ended', text, fields)
   return start_up.exit_code(outcome.reason, has_launcher=True)
 
 

@@ -26,8 +26,8 @@ import numpy as np
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import accelerators
-from diloco_jax.host import host_memory
 from diloco_jax.host import heartbeat
+from diloco_jax.host import host_memory
 from diloco_jax.host import sockets
 from diloco_jax.island.multihost import group
 from diloco_jax.telemetry import logs

@@ -16,6 +16,8 @@ from diloco_jax.cli.subcommands import evaluate
 from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import tiny
 from diloco_jax.runs import assembly
+from diloco_jax.runtimes.processes import hosts
+from diloco_jax.runtimes.processes import runtime
 from diloco_jax.runtimes.roles import island_evaluation
 from tests.telemetry import whole_runs
 
@@ -97,6 +99,42 @@ def test_a_long_callback_keeps_the_heartbeat_and_computes_on_the_host():
     schedule.finish()
   names = [name for name, _, _ in calls.mock_calls]
   assert names[-3:] == ['on_host().__enter__', 'beat', 'on_host().__exit__']
+
+
+def test_the_final_loss_is_that_of_the_export_and_not_of_a_broadcast(tmp_path):
+  config = tiny.get_config()
+  config.update_from_flattened_dict(
+    SETTINGS | {'steps': 12, 'sync.download': 'int4', 'inner.lr': 0.05}
+  )
+  result = diloco_jax.run(assembly.make_task(config), config, workdir=tmp_path)
+  assert 'island' in result.history['evaluator'][-1]
+  assert result.summary['eval_loss'] == pytest.approx(
+    evaluate.evaluate(tmp_path)['loss'], rel=1e-6
+  )
+
+
+@pytest.mark.slow
+def test_accelerators_evaluate_periodically_and_then_the_export(
+  tmp_path, monkeypatch
+):
+  class Accelerators(hosts.Hosts):
+    shares_devices, has_accelerators = False, True
+
+  config = tiny.get_config()
+  config.update_from_flattened_dict(
+    SETTINGS | {'metrics.eval_on': 'auto', 'sync.download': 'int4'}
+  )
+  config.launch.runtime, config.islands = 'processes', 1
+  monkeypatch.setattr(assembly, '_SLOW_EVALUATION_FLOPS', 0)
+  assert not runtime.train_on(
+    config_lib.resolve(config), tmp_path, Accelerators()
+  )
+  *periodic, final = whole_runs.WholeRun(tmp_path).evaluator
+  assert periodic and all('island' in x and not x['final'] for x in periodic)
+  assert final['final'] and final['sample'] and 'island' not in final
+  assert final['eval_loss'] == pytest.approx(
+    evaluate.evaluate(tmp_path)['loss'], rel=1e-6
+  )
 
 
 def test_one_island_evaluates_in_threads(tmp_path):

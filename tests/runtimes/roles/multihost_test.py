@@ -118,7 +118,10 @@ class GatherTest(parameterized.TestCase):
 
   @parameterized.parameters(({},), ({'grpc_proxy': 'of the user'},))
   def test_the_proxy_is_off_only_while_jax_connects(self, given):
-    given = given | {'XLA_CLIENT_MEM_FRACTION': '0.5'}
+    given = given | {
+      'XLA_CLIENT_MEM_FRACTION': '0.5',
+      'XLA_PJRT_GPU_HOST_MEMORY_LIMIT_GB': '8',
+    }
     self.enter_context(mock.patch.dict(os.environ, given, clear=True))
     seen = {}
     initialize = self.jax.distributed.initialize
