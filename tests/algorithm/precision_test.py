@@ -11,7 +11,7 @@ from diloco_jax import algorithm
 
 def test_only_a_merge_and_an_outer_step_have_the_highest_precision():
   def squared(x):
-    return x @ x
+    return jax.tree.map(lambda y: y @ y, x)
 
   def precisions(inner=lambda x: x, outer=lambda x: x, merge=lambda x: x):
     tx = algorithm.diloco(

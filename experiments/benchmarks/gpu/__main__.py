@@ -85,6 +85,9 @@ def main() -> int:
     return 0
   if args.toy:
     os.environ['JAX_PLATFORMS'] = 'cpu'
+    # Optimizing would take most of a rehearsal's time.
+    os.environ['JAX_DISABLE_MOST_OPTIMIZATIONS'] = '1'
+    os.environ.setdefault('TORCHDYNAMO_DISABLE', '1')
   args.out.mkdir(parents=True, exist_ok=True)
   found: list[Row] = []
   with tempfile.TemporaryDirectory() as scratch:

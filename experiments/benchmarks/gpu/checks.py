@@ -83,8 +83,9 @@ def accelerator_tests(is_toy: bool) -> Figures:
 def short_run(name: str, is_toy: bool) -> Figures:
   config, runtime, settings = RUNS[name]
   size = f'steps=4 {_TOY_SETTINGS}' if is_toy else 'steps=96'
+  warmup = '' if 'method=' in settings else 'inner.warmup_steps=2'
   _, loss = _trained(
-    config, f'launch.runtime={runtime} inner.warmup_steps=2 {settings} {size}'
+    config, f'launch.runtime={runtime} {warmup} {settings} {size}'
   )
   uniform = math.log(10 if name == 'image_classification' else 256)
   assert is_toy or loss < 0.8 * uniform, loss
@@ -94,15 +95,18 @@ def short_run(name: str, is_toy: bool) -> Figures:
 def model_commands(is_toy: bool) -> Figures:
   """Trains in processes, and then evaluates, samples and exports the model."""
   model = models.MODELS[models.TOY if is_toy else '17m']
+  tokens = 16 * model.rows * model.length
   settings = ' '.join(f'{k}={x}' for k, x in model.settings.items())
   workdir, loss = _trained(
     'quickstart',
     f'{settings} islands=2 steps={24 if is_toy else 480} inner.lr=1e-3'
-    ' sync.upload=int4 sync.download=int4 metrics.eval_every_steps=192',
+    ' sync.upload=int4 sync.download=int4 metrics.eval_every_steps=192'
+    f' metrics.final_eval_tokens={tokens}',
   )
   where = f'--workdir={workdir}'
-  evaluated = json.loads(_command('evaluate', where))['eval_loss']
-  assert math.isclose(evaluated, loss, rel_tol=1e-4), (evaluated, loss)
+  printed = _command('evaluate', where, f'--tokens={tokens}').split()
+  evaluated = float(printed[printed.index('loss:') + 1])
+  assert math.isclose(evaluated, loss, abs_tol=3e-4), (evaluated, loss)
   assert _command('sample', where, '--prompt=def ').startswith('def ')
   _command('export', where, f'--out={job.folder() / "exported"}')
   assert any((job.folder() / 'exported').glob('*.safetensors'))
