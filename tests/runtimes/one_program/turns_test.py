@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import jax
+import optax
 import pytest
 
 import diloco_jax
@@ -18,10 +19,15 @@ from tests import companions
 from tests.runtimes.virtual import trial
 
 
-def trained(**objects):
+def trained():
   config = trial.config(islands=4, steps=16, norm='fast')
   config.data.batch, config.launch.runtime = 1024, 'one_program'
-  return diloco_jax.run(trial.Task(config), config, 'one_program', **objects)
+  return diloco_jax.run(
+    trial.Task(config),
+    config,
+    'one_program',
+    inner_optimizer=lambda x: optax.sgd(x.lr),
+  )
 
 
 def compare_with_the_stack(patch):
