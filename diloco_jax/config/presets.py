@@ -17,8 +17,13 @@ DECOUPLED_DILOCO = 'decoupled_diloco'
 
 # A run below this many global steps is short: diloco then syncs more often.
 SHORT_RUN_STEPS = 10_000
-# Inner steps between two publications of Θ in data_parallel, at most.
+# Inner steps between two publications of Θ in a short or simulated run of
+# data_parallel, at most.
 PUBLISH_EVERY_MAX = 50
+# A real island waits for each publication, which on a GPU takes as long as a dozen
+# steps or more. A long run therefore has this many, within the longest period.
+REAL_PUBLICATIONS = 20
+REAL_PUBLISH_EVERY_MAX = 1000
 
 
 class Preset(NamedTuple):
@@ -199,12 +204,25 @@ def warn_of_mixture(
   )
 
 
+def _publication_period(flat: Flat) -> int:
+  """Returns the most steps between two publications of data parallelism."""
+  least: int = flat['sync.period']
+  if flat['launch.runtime'] in ('virtual', 'one_program'):
+    return least
+  evaluated = flat['metrics.eval_every_steps'] or REAL_PUBLISH_EVERY_MAX
+  wanted: int = flat['steps'] // REAL_PUBLICATIONS
+  longest = min(wanted, evaluated, REAL_PUBLISH_EVERY_MAX)
+  return max(least, longest - longest % PUBLISH_EVERY_MAX)
+
+
 def fill_in(flat: Flat) -> Flat:
   """Puts the preset's settings in place; returns those the user had set."""
   given = {path: flat[path] for path in PRESET_PATHS if flat[path] is not None}
   flat.update(
     settings_of(flat['preset'], flat['steps'], given.get('sync.period'))
   )
+  if flat['preset'] == DATA_PARALLEL:
+    flat['sync.period'] = _publication_period(flat)
   if flat['preset'] == DATA_PARALLEL and flat['checkpoint.keep_every']:
     every, most = flat['checkpoint.keep_every'], flat['sync.period']
     flat['sync.period'] = max(x for x in range(1, most + 1) if not every % x)

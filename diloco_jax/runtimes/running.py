@@ -88,8 +88,8 @@ def run(
   Args:
     task: A `tasks.base.Task`, or a function from the resolved config to one.
     config: A ConfigDict from `config.default_config`, or a resolved one.
-    runtime: `threads` runs in real time. `virtual` simulates time and is
-      bitwise reproducible. `one_program` compiles all islands together.
+    runtime: `threads` runs in real time. `virtual` simulates time, and is bitwise
+      reproducible if the devices are. `one_program` compiles all islands together.
       `launch.runtime` also selects the last two.
     workdir: The run directory or its URL; by default a temporary directory.
       An unfinished run that it already holds is resumed.

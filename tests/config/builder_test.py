@@ -170,6 +170,20 @@ class PresetTest(parameterized.TestCase):
     run = config_lib.resolve(changed(islands=3))
     self.assertEqual((run.island_count, run.island_batch), (3, 8))
 
+  @parameterized.parameters(
+    ({'steps': 1999}, 50),
+    ({'steps': 6775}, 300),
+    ({'steps': 100_000}, 1000),
+    ({'steps': 100_000, 'checkpoint__keep_every': 1920}, 960),
+    ({'steps': 100_000, 'metrics__eval_every_steps': 240}, 200),
+    ({'steps': 100_000, 'launch__runtime': 'virtual'}, 50),
+  )
+  def test_a_long_real_data_parallel_run_publishes_rarely(
+    self, settings, period
+  ):
+    run = config_lib.resolve(changed(preset='data_parallel', **settings))
+    self.assertEqual(run.sync.period, period)
+
   def test_data_parallel_syncs_nothing(self):
     config = changed(preset='data_parallel', sync__period=24, outer__lr=0.5)
     self.assertEqual(config_lib.resolve(config).sync.period, 50)

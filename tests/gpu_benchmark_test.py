@@ -1,0 +1,93 @@
+"""`.ci/gpu` is rehearsed at toy size on a CPU."""
+
+import json
+import os
+import pathlib
+import subprocess
+import sys
+
+import pytest
+
+from experiments.benchmarks.gpu import parts
+from experiments.benchmarks.gpu import rows
+
+ROOT = pathlib.Path(__file__).parents[1]
+pytestmark = pytest.mark.skipif(sys.platform != 'linux', reason='needs Linux')
+
+
+def call(folder, *words):
+  """Returns the exit code, the output and the rows."""
+  path = f'{pathlib.Path(sys.executable).parent}:{os.environ["PATH"]}'
+  # The jobs are users' programs, and import libraries that promote ranks.
+  variables = {'PATH': path, 'JAX_NUMPY_RANK_PROMOTION': 'allow'}
+  ended = subprocess.run(
+    [ROOT / '.ci/gpu', '--toy', f'--out={folder}', *words],
+    env=os.environ | variables,
+    capture_output=True,
+    text=True,
+    check=False,
+  )
+  written = folder / 'rows.jsonl'
+  found = rows.read(written) if written.exists() else []
+  return ended.returncode, ended.stdout + ended.stderr, found
+
+
+def rehearse(folder, names):
+  recorded = rows.RECORDED.read_bytes()
+  code, output, found = call(folder, '--limit_s=800', *names)
+  assert code == 0, output
+  assert rows.RECORDED.read_bytes() == recorded
+  assert all(x['commit'] and x['versions']['jax'] for x in found)
+  timed = [x for x in found if x['part'] != 'checks']
+  assert all(x['tokens_per_s'] > 0 for x in timed)
+  return found
+
+
+@pytest.mark.slow
+def test_a_job_of_each_kind(tmp_path):
+  pytest.importorskip('torch')
+  names = (
+    'checks-one_program',
+    'step-17m-muon',
+    'torch_step-17m-documents',
+    'island-178m',
+    'virtual-17m-virtual-fedasync',
+    'virtual-17m-one_program-parallel_adamw',
+  )
+  found = rehearse(tmp_path, names)
+  assert {x['part'] for x in found} == parts.PARTS.keys()
+  (island,) = (x for x in found if x['part'] == 'islands')
+  assert island['rejoin']['entry'] == 'own_checkpoint'
+  assert island['kill_to_step_s'] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize('part', parts.PARTS)
+def test_every_job(tmp_path, part):
+  pytest.importorskip('torch')
+  jobs = {x._replace(size='') for x in parts.PARTS[part]}
+  assert len(rehearse(tmp_path, [part])) == len(jobs)
+
+
+@pytest.mark.integration
+def test_a_job_that_overruns_keeps_its_log_and_fails(tmp_path):
+  code, output, found = call(tmp_path, '--limit_s=0', 'step-1b-muon')
+  assert (code, [x['status'] for x in found]) == (1, ['overran'])
+  assert (log := tmp_path / 'step-toy-muon.log').exists() and str(log) in output
+
+
+@pytest.mark.integration
+def test_an_unknown_name_is_refused(tmp_path):
+  code, output, _ = call(tmp_path, 'stepz')
+  assert code == 2 and 'stepz is neither a part nor a job' in output
+
+
+def test_it_lists_what_has_no_rows_yet(tmp_path, monkeypatch):
+  monkeypatch.setattr(rows, 'RECORDED', tmp_path / 'results.jsonl')
+  row = {'part': 'islands', 'job': 'island-1b', 'gpu': 'H', 'commit': 'HEAD'}
+  rows.RECORDED.write_text(json.dumps(row | {'status': 'failed'}) + '\n')
+  assert 'islands: no rows yet' in rows.coverage()
+  rows.record([row | {'status': 'ok'}, row | {'gpu': None}])
+  assert len(rows.read(rows.RECORDED)) == 1
+  assert 'islands: no rows yet for island-178m' in rows.coverage()
