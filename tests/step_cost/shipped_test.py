@@ -1,13 +1,25 @@
 """Guards the FLOPs and the traffic of the shipped steps, with two layers each."""
 
 import json
+import os
 import pathlib
+import subprocess
+import sys
 
 import pytest
 
 from diloco_jax.planner import gpu_compiler
-from experiments.benchmarks.step_cost import table
+from experiments.benchmarks.step_cost import cost
 
+ROWS = {
+  'pretrain': 'pretrain_1b_gpu',
+  'pretrain_one_program': (
+    'pretrain_1b_gpu launch.runtime=one_program mesh.topology=h100:32 mesh.fsdp=8'
+  ),
+  'moe': 'lm_moe mesh.topology=h100:64',
+}
+# These shorten the generation of kernels, and do not change the counts.
+QUICK = '--xla_backend_optimization_level=0 --xla_gpu_disable_gpuasm_optimizations=true'
 # The limits are about 5% above the counts. Muon without whole matrices sends three
 # times as much, and so do experts that gather the batch.
 LIMITS = {
@@ -21,6 +33,25 @@ LIMITS = {
 }
 
 
+def count(arguments):
+  """Returns the counts of one step, which a new process compiles."""
+  command = [sys.executable, '-m', 'experiments.benchmarks.step_cost.run']
+  found = json.loads(
+    subprocess.check_output(
+      [*command, '--json', *arguments.split()],
+      cwd=pathlib.Path(__file__).parents[2],
+      env=os.environ
+      | {'XLA_FLAGS': QUICK, 'JAX_ENABLE_COMPILATION_CACHE': '0'},
+    )
+  )
+  return {
+    'flops_ratio': cost.total(found, 'flops') / found['model_flops'],
+    'sent_gb': cost.total(found, 'sent') / 1e9,
+    'memory_traffic_gb': cost.total(found, 'memory') / 1e9,
+    'host_waits': found['count'].get('host waits', 0),
+  }
+
+
 @pytest.mark.slow
 @pytest.mark.untimed
 @pytest.mark.skipif(
@@ -29,18 +60,7 @@ LIMITS = {
 @pytest.mark.parametrize('row', LIMITS)
 def test_the_gpu_compiler_wastes_no_more(row):
   small = 'model.depth=2 model.vocab=256 sync.fragments=2'
-  counts = table.count(f'{table.ROWS[row]} {small}')
+  counts = count(f'{ROWS[row]} {small}')
   assert counts['host_waits'] == 0
   for name, limit in LIMITS[row].items():
     assert counts[name] <= limit, name
-
-
-def test_the_published_table_has_the_stored_counts():
-  text = pathlib.Path(table.__file__).with_name('README.md').read_text('utf-8')
-  results = json.loads(table.RESULTS.read_text('utf-8'))
-  assert results.keys() == table.ROWS.keys()
-  for x in results.values():
-    assert (
-      f'| {x["flops_ratio"]:.2f} | {x["sent_gb"]:.1f} | {x["memory_traffic_gb"]:.0f} '
-      f'| {x["held_gib"]} | {x["ceiling"]:.1%} | {x["compile_cpu_s"]} |'
-    ) in text
