@@ -17,7 +17,6 @@ Departures from the paper and its code:
 
 import optax
 
-from diloco_jax.algorithm import muon as muon_lib
 from diloco_jax.methods import common
 from diloco_jax.methods import scales
 
@@ -25,7 +24,7 @@ from diloco_jax.methods import scales
 def muon(
   setup: common.Setup, lr: float, adam_lr: float, momentum: float = 0.9
 ) -> optax.GradientTransformation:
-  hidden = muon_lib.muon(setup.schedule(lr), momentum, common.WEIGHT_DECAY)
+  hidden = common.muon(setup, lr, momentum)
   other = common.adamw(setup, adam_lr)
   return common.clipped(common.on_hidden_matrices(hidden, other))
 

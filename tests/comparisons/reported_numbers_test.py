@@ -40,12 +40,17 @@ def test_every_number(preset, situation, tmp_path, monkeypatch, capsys):
   config = trial.config(tmp_path, preset=preset, **SITUATIONS[situation])
   config.metrics.eval_every_steps = 16
   steps, step = [], islands.Training.step
+  read_loss = islands.Training.read_loss
   world_of = supervision.Supervisor.on_react
 
   def noting(self, *arguments):
     found = step(self, *arguments)
-    steps.append([np.nan, *found[1:]])
+    steps.append([np.nan, found[1], np.nan])
     return found
+
+  def reading(self, *arguments):
+    steps[-1][2] = read_loss(self, *arguments)
+    return steps[-1][2]
 
   def timing(self, world, *arguments):
     if steps and np.isnan(steps[-1][0]):
@@ -53,6 +58,7 @@ def test_every_number(preset, situation, tmp_path, monkeypatch, capsys):
     world_of(self, world, *arguments)
 
   monkeypatch.setattr(islands.Training, 'step', noting)
+  monkeypatch.setattr(islands.Training, 'read_loss', reading)
   monkeypatch.setattr(supervision.Supervisor, 'on_react', timing)
   monkeypatch.setattr(supervision, 'PROGRESS_EVERY_S', 0.0)
   diloco_jax.sweep(config, tmp_path / 'sweep', baseline=False)

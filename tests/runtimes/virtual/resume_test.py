@@ -24,6 +24,7 @@ from diloco_jax.runs.identity import programs
 from diloco_jax.runtimes.virtual import checkpoints
 from diloco_jax.runtimes.virtual import contents
 from diloco_jax.runtimes.virtual import supervision
+from diloco_jax.runtimes.virtual import writing
 from diloco_jax.simulation import replay
 from tests.commands import train_test
 from tests.runtimes.virtual import trial
@@ -51,22 +52,28 @@ def interrupt(config, workdir, at, number=signal.SIGINT):
 
 def killed(config, folder, saves, kill):
   """Returns a run that saves at these batches, and its directory at a later one."""
-  due = []
+  due, writers = [], []
+  collect = checkpoints.Checkpoints._contents
+
+  def on_save(self, *arguments):
+    due.clear()
+    writers.append(self._writer)
+    return collect(self, *arguments)
 
   def on_batch(count):
     if count in saves:
       due.append(True)
     # An evaluation reads batches too, and a save waits for its end.
     if 0 < kill <= count and not due and not (folder / 'killed').exists():
+      for writer in writers:
+        writer.finish()
       shutil.copytree(folder / 'whole', folder / 'killed')
 
   with (
     mock.patch.object(
       checkpoints.Checkpoints, 'is_due', property(lambda _: due)
     ),
-    mock.patch.object(
-      checkpoints.Checkpoints, '_wait', side_effect=lambda _: due.clear()
-    ),
+    mock.patch.object(checkpoints.Checkpoints, '_contents', on_save),
   ):
     return trial.run(config, folder / 'whole', on_batch), folder / 'killed'
 
@@ -351,7 +358,7 @@ def test_only_a_slow_save_lengthens_the_interval(
   config = trial.config(**{'checkpoint.wall_every_s': every_s})
   run = diloco_jax.config.resolve(config)
   planned = assembly.layout(run, assembly.param_shapes(trial.Task(run), 0))
-  saving = checkpoints.Checkpoints(planned, tmp_path)
+  saving = checkpoints.Checkpoints(planned, tmp_path, writing.Writer())
   with mock.patch.object(checkpoints.time, 'monotonic', return_value=0.0):
     saving.begin()
     assert saving._due_at == (every_s or math.inf)
