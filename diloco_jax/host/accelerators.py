@@ -4,7 +4,7 @@ Looks at files and variables alone: who asks JAX for a device may have taken it
 from the islands by that.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 import contextlib
 import importlib.util
 import itertools
@@ -136,27 +136,35 @@ class Memory(NamedTuple):
   total: int
 
 
-def gpu_memory(found: tuple[str, ...]) -> Memory | None:
-  """Returns that of the fullest of these GPUs, or None if it is unknown."""
+def gpu_memory(gpu: str) -> Memory | None:
+  """Returns None if the driver does not report it."""
   command = [
     'nvidia-smi',
-    f'--id={",".join(found)}',
+    f'--id={gpu}',
     '--query-gpu=memory.free,memory.total',
     '--format=csv,noheader,nounits',
   ]
   with contextlib.suppress(OSError, ValueError, subprocess.SubprocessError):
     listed = subprocess.check_output(command, text=True, timeout=30)
-    return min(Memory(*map(int, x.split(','))) for x in listed.splitlines())
+    free, total = listed.split(',')
+    return Memory(int(free), int(total))
   return None
 
 
-def memory_share(share: float, memory: Memory | None = None) -> dict[str, str]:
-  """Returns the variable for a process that has this share of the free memory."""
+def shared_fraction(share: float, memories: Iterable[Memory | None]) -> float:
+  """Returns the fraction of its GPUs for a process with this share of what is free."""
   fraction = SHARED_MEMORY * min(1, share)
-  if memory is not None:
+  for memory in filter(None, memories):
     own = share * memory.free
     fraction = min(fraction, max(own - CONTEXT_MIB, own / 2) / memory.total)
-  if fraction >= SHARED_MEMORY:
+  return fraction
+
+
+def memory_share(
+  share: float, memories: Iterable[Memory | None] = ()
+) -> dict[str, str]:
+  """Returns the variable that gives a process its `shared_fraction`."""
+  if (fraction := shared_fraction(share, memories)) >= SHARED_MEMORY:
     return {}
   return {MEMORY_VARIABLES[0]: f'{max(fraction, 0.001):.3f}'}
 
@@ -223,13 +231,13 @@ def job_environments(jobs: int) -> list[dict[str, str]]:
     raise UserError([Problem('jobs', str(jobs), expected, '')])
   if not (found := gpus()):
     return [{} for _ in range(jobs)]
-  memory = {}
-  if users_fraction() is None:
-    memory = memory_share(share(jobs, len(found)), gpu_memory(found))
-  return [
-    {'CUDA_VISIBLE_DEVICES': ','.join(part(found, k, jobs)), **memory}
-    for k in range(jobs)
-  ]
+  environments = []
+  for own in (part(found, k, jobs) for k in range(jobs)):
+    told = {'CUDA_VISIBLE_DEVICES': ','.join(own)}
+    if users_fraction() is None:
+      told |= memory_share(share(jobs, len(found)), map(gpu_memory, own))
+    environments.append(told)
+  return environments
 
 
 def part[T](found: tuple[T, ...], index: int, count: int) -> tuple[T, ...]:

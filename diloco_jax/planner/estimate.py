@@ -385,8 +385,10 @@ def chip_limit(run: RunConfig, trainer: Trainer) -> int:
   limit, gpus = device_memory.limit(trainer), accelerators.gpus()
   if gpus and run.launch.runtime == 'processes':  # Islands may share a GPU.
     own = accelerators.share(run.island_count * run.mesh.processes, len(gpus))
-    share = accelerators.users_fraction() or accelerators.SHARED_MEMORY * own
-    return int(limit * share / accelerators.memory_fraction())
+    total = limit / accelerators.memory_fraction()
+    free = accelerators.Memory(int(total) >> 20, int(total) >> 20)
+    share = accelerators.shared_fraction(own, [free] if limit else [])
+    return int(total * (accelerators.users_fraction() or share))
   return limit
 
 

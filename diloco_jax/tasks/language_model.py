@@ -44,7 +44,8 @@ class LanguageModelTask(TextTask):
     """
     del key
     inputs, targets = batch['tokens'][:, :-1], batch['tokens'][:, 1:]
-    mask = jnp.broadcast_to(batch.get('mask', True), targets.shape)
+    mask = batch.get('mask')
+    mask = jnp.broadcast_to(True if mask is None else mask, targets.shape)
     (total, hits), routing = self.module(params).scores(
       inputs,
       targets,

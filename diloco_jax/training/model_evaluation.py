@@ -88,6 +88,7 @@ class ModelEvaluation:
     self._model = model
     self._state_leases = state_leases or (lambda: [Lease(0, 1, 0, -1)])
     self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
+    self._compiled: set[tuple[object, ...]] = set()
     self._measure = self._jit_evaluation(model.batch_sharding)
     self._measure_replicated = self._jit_evaluation(model.replicated)
     self._follow = jax.jit(
@@ -120,9 +121,23 @@ class ModelEvaluation:
     if any(np.ndim(x) and len(x) % parts for x in jax.tree.leaves(batch)):
       measure, where = self._measure_replicated, model.replicated
     placed = self._placed(batch, where)
-    with xla.dispatching(model.mesh):
-      found = measure(params, state, placed, model.frozen, np.int32(number))
-    return dict(found)
+    return dict(self._run(measure, params, state, placed, number))
+
+  def _run(
+    self,
+    program: jax.stages.Wrapped,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    number: int,
+  ) -> PyTree:
+    arguments = params, state, batch, self._model.frozen, np.int32(number)
+    key = program, *map(jax.typeof, jax.tree.leaves(batch))
+    if key not in self._compiled and xla.programs_ahead(self._model.mesh):
+      program.lower(*arguments).compile()  # Under the lock, islands would wait.
+      self._compiled.add(key)
+    with xla.dispatching(self._model.mesh):
+      return program(*arguments)
 
   def _placed(self, batch: PyTree, where: jax.sharding.Sharding) -> PyTree:
     """A program moves a batch to one device with less overhead than `device_put`."""
@@ -186,9 +201,7 @@ class ModelEvaluation:
       between()
       number, batch = numbered
       placed = self._placed(batch, self._model.batch_sharding)
-      frozen = self._model.frozen
-      with xla.dispatching(self._model.mesh):
-        new = self._follow(params, state, placed, frozen, np.int32(number))
+      new = self._run(self._follow, params, state, placed, number)
       # CPUs abort if the collectives of two programs overlap.
       return jax.block_until_ready(new)
 

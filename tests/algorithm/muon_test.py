@@ -1,5 +1,7 @@
 """The one Muon of the config and the gallery, against Optax's."""
 
+import dataclasses
+
 import jax
 import numpy as np
 import optax
@@ -55,12 +57,14 @@ def test_it_has_the_updates_and_the_state_of_optax(hardware, tolerance):
     jax.tree.map(np.testing.assert_allclose, state, expected_state)
 
 
-def products(topology, settings):
+def products(topology, settings, **replaced):
   """Returns the number and the dtypes of the products in the optimizer's update."""
   config = tiny.get_config()
   config.model.depth = 3
   config.update_from_flattened_dict(settings | {'mesh.topology': topology})
   run = config_lib.resolve(config)
+  inner = dataclasses.replace(run.inner, **replaced)
+  run = dataclasses.replace(run, inner=inner)
   with gpu_compiler.as_if_on(topology):
     trainer = assembly.make_trainer(run, assembly.make_task(run), 1)
   tx = trainer.optimizer.transformation(on_island=True)
@@ -105,5 +109,6 @@ def test_the_user_and_an_old_gpu_decide_against_bfloat16():
     'float32'
   }
   assert products('', plain | {'inner.muon_bf16': True})[1] == {'bfloat16'}
+  assert products('', plain, muon_bf16=True)[1] == {'bfloat16'}
   with jax.default_matmul_precision('highest'):
     assert products('h100:1', plain)[1] == {'float32'}

@@ -99,6 +99,15 @@ def test_jobs_divide_the_free_memory(monkeypatch, listed, jobs, fraction):
   ]
 
 
+def test_a_full_gpu_does_not_limit_the_jobs_of_another(monkeypatch):
+  memory = {'0': (2000, 80000), '1': (80000, 80000)}
+  monkeypatch.setattr(accelerators, 'gpus', lambda: ('0', '1'))
+  monkeypatch.setattr(
+    accelerators, 'gpu_memory', lambda x: accelerators.Memory(*memory[x])
+  )
+  assert accelerators.job_environments(2)[1] == {'CUDA_VISIBLE_DEVICES': '1'}
+
+
 class GangTest(absltest.TestCase):
   def test_processes_of_an_island_do_not_share_a_gpu(self):
     config = config_lib.default_config()

@@ -97,3 +97,36 @@ def test_the_memory_of_a_large_batch_is_that_of_a_few_chunks():
   )
   assert whole.temp_size_in_bytes >= 4 * 2**30
   assert chunked.temp_size_in_bytes <= 4 * 4 * cross_entropy.CHUNK_LOGITS
+
+
+@pytest.mark.integration
+def test_the_gradients_within_a_shard_map_are_those_of_the_whole_batch():
+  mesh = jax.sharding.Mesh(jax.devices()[:2], 'rows')
+  features, targets = jnp.array(FEATURES[:2]), jnp.array(TARGETS[:2])
+
+  def summed(head, features, targets):
+    found = cross_entropy.scores(features, head, targets, targets >= 0, 2)
+    return jax.lax.psum(found.loss, 'rows')
+
+  specs = jax.P(), jax.P('rows'), jax.P('rows')
+  gradient = jax.shard_map(
+    jax.grad(summed), mesh=mesh, in_specs=specs, out_specs=jax.P()
+  )
+  np.testing.assert_allclose(
+    jax.jit(gradient)(HEAD, features, targets),
+    head_gradient(-1)(HEAD, features, targets),
+    atol=1e-5,
+  )
+
+
+def test_a_loss_scale_keeps_the_gradient_of_a_chunk_within_float16():
+  # The unscaled gradient of a chunk is 512 * 0.5 * 300, which float16 lacks.
+  features = jnp.full((1, 1024, 1), 300, 'float16')
+  targets = jnp.zeros((1, 1024), int)
+
+  def scaled(head):
+    found = cross_entropy.scores(features, head, targets, targets >= 0, 512)
+    return found.loss / 1024
+
+  gradient = jax.jit(jax.grad(scaled))(jnp.zeros((1, 2), 'float16'))
+  assert gradient.tolist() == [[-150, 150]]

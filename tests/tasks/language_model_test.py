@@ -136,6 +136,11 @@ class LanguageModelTest(absltest.TestCase):
         loss(self.params, {}, {'tokens': tokens, 'mask': only}, key, False)[0]
       )
 
+    unmasked = [
+      loss(self.params, {}, {'tokens': tokens} | x, key, False)[0]
+      for x in ({}, {'mask': None})
+    ]
+    self.assertEqual(*unmasked)
     batch = {'tokens': tokens, 'mask': mask}
     measured, (_, metrics) = loss(self.params, {}, batch, key, False)
     wanted = [alone(0, i) for i in range(5)] + [alone(1, 3)]

@@ -78,3 +78,20 @@ def test_threads_on_one_accelerator_dispatch_in_turn(
     found = pool.map(lambda x, y: x.step(y, batch(0))[1], trainers, starts)
     assert np.isfinite(jax.device_get(list(found))).all()
   assert len(met) == 2 * overlaps
+
+
+def test_an_evaluation_compiles_before_it_takes_the_lock(monkeypatch, caplog):
+  trainer, compiled = make_trainer(), []
+  params = trainer.init()
+
+  @contextlib.contextmanager
+  def dispatching(mesh):
+    caplog.clear()
+    yield
+    compiled.extend(x for x in caplog.messages if 'XLA compilation' in x)
+
+  monkeypatch.setattr(xla, 'platform', lambda mesh: 'gpu')
+  monkeypatch.setattr(xla, 'dispatching', dispatching)
+  with jax.log_compiles():
+    assert np.isfinite(trainer.evaluate(params, [batch(0)])['loss'])
+  assert not compiled

@@ -263,7 +263,7 @@ def make_trainer(
     resets_references=inner.relative_state
     and not run.migrated.fixed_references,
     has_loaded_state=bool(run.init_from) and run.migrated.loads_model_state,
-    chooses_bf16='inner.muon_bf16' not in run.given,
+    chooses_bf16=not (inner.muon_bf16 or 'inner.muon_bf16' in run.given),
   )
   placed.append(trainer.frozen_shapes)
   if (where := trainer.optimizer.collectives_in) and not run.is_one_program:

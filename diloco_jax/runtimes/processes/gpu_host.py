@@ -22,7 +22,7 @@ class GpuHost(hosts.Hosts):
     self._run = run
     self._users_fraction = accelerators.users_fraction()
     # It is read before any island holds memory.
-    self._memory = accelerators.gpu_memory(found)
+    self._memory = {x: accelerators.gpu_memory(x) for x in found}
     self.devices_each = max(1, len(found) // run.island_count)
 
   def start(self, order: hosts.Order) -> hosts.Started:
@@ -43,7 +43,8 @@ class GpuHost(hosts.Hosts):
     elif 'cpu' not in os.environ['JAX_PLATFORMS']:  # The host has work too.
       told['JAX_PLATFORMS'] = os.environ['JAX_PLATFORMS'] + ',cpu'
     if self._users_fraction is None and order.role == ISLAND:
-      told |= accelerators.memory_share(self._share(own), self._memory)
+      memories = map(self._memory.get, mine)
+      told |= accelerators.memory_share(self._share(own), memories)
     return told
 
   def _share(self, own: RunConfig) -> float:

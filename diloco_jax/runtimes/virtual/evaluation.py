@@ -130,7 +130,8 @@ class Evaluation:
     write = functools.partial(
       best_model.keep, self._workdir, step=step, losses=losses
     )
-    self._writer.start(write, params)
+    # A callback may read the folder.
+    self._writer.start(write, params, waits=self.callback.wants_evaluations)
 
   def evaluate(
     self, params: PyTree, step: int, now: float, *, final: bool

@@ -199,6 +199,7 @@ class Records(Observer):
     self, world: World, action: a.Merge, deltas: Sequence[PyTree]
   ) -> None:
     state, store = world.syncer.state, _store_of(world)
+    store.raise_if_not_finite()
     outer = store.outer_state(action.fragment)
     if fields := self._contents.callback.on_merge(
       callbacks.deferred_merge(state, store, action, deltas, outer)
@@ -296,10 +297,13 @@ class Records(Observer):
       for name in self._islands:
         self._end_row(name)
     found = {}
-    _store_of(world).raise_if_not_finite()
+    store, shared = _store_of(world), self._contents.shared
+    store.raise_if_not_finite()
     with evaluation.only_warning():
       if params is None:
-        params = _store_of(world).in_place(self._contents.shared.param_shapes)
+        # One device would not have room for a model that is sharded.
+        read = store.in_place if shared.mesh.size == 1 else store.parameters
+        params = read(shared.param_shapes)
       found = self._evaluator.evaluate(
         params, global_step, world.kernel.now, final=final
       )

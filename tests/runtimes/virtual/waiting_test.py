@@ -1,6 +1,8 @@
 """Counts where the host of a virtual run waits for its device, or copies from it."""
 
+import json
 import threading
+import types
 from unittest import mock
 
 import jax
@@ -102,6 +104,11 @@ def test_a_merge_that_is_not_finite_is_found_later_and_never_saved(
   with pytest.raises(UserError, match=r'sync\.merge.*NaN or infinity'):
     trial.run(trial.config(), tmp_path, merge=merge)
   assert not any((tmp_path / x).exists() for x in ('model', 'best'))
+  seen = []
+  callback = types.SimpleNamespace(on_merge=seen.append)
+  with pytest.raises(UserError, match='NaN or infinity'):
+    trial.run(trial.config(), merge=merge, callback=callback)
+  assert not seen
 
 
 @pytest.mark.parametrize('has_room', [True, False])
@@ -196,3 +203,16 @@ def test_an_evaluation_reads_the_model_where_it_is(monkeypatch, tmp_path):
   assert len(losses[0]) > 4 and losses[0] == pytest.approx(losses[1], rel=1e-5)
   best = (tmp_path / 'best' / 'score.json').read_text()
   assert str(min(losses[0])) in best
+
+
+def test_a_callback_finds_the_best_model_of_its_own_step(tmp_path):
+  kept = {}
+
+  class Callback:
+    def on_evaluation(self, step, params, state):
+      score = json.loads((tmp_path / 'best' / 'score.json').read_bytes())
+      kept[step] = score['global_step']
+
+  config = trial.config(steps=32, **{'metrics.eval_every_steps': 16})
+  trial.run(config, tmp_path, callback=Callback())
+  assert kept[16] == 16
