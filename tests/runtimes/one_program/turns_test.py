@@ -1,6 +1,7 @@
 """Islands that share a device take turns where they cannot be stacked."""
 
 import json
+import os
 import subprocess
 import sys
 
@@ -16,6 +17,7 @@ from diloco_jax.runtimes.one_program import island_map
 from diloco_jax.runtimes.one_program import program
 from diloco_jax.training import sharding
 from tests import companions
+from tests import releases
 from tests.runtimes.virtual import trial
 
 
@@ -53,7 +55,8 @@ def test_a_stack_that_does_not_fit_gives_way_to_turns(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.untimed
 def test_two_devices_each_take_their_islands_in_turn():
-  subprocess.run(companions.command(__file__), check=True)
+  env = os.environ | {'PYTHONPATH': str(releases.ROOT)}
+  subprocess.run(companions.command(__file__), env=env, check=True)
 
 
 @pytest.mark.integration
