@@ -8,7 +8,8 @@ checkpoint keys and the merges of this many reproducible programs.
   python -m tests.generated.digests 40 --release=8392a734
 
 This trains that many programs in virtual time or as one program, with today's package
-and with the release's. It exits with 1 unless all their parameters are bitwise equal.
+and with the release's. It exits with 1 unless all their parameters are equal, or have
+a relative distance of at most `--within`.
 """
 
 import argparse
@@ -88,19 +89,30 @@ def _is_reproducible(seed):
 
 
 def parameters_of(program):
-  """Returns each stage's status, and a digest of the bytes of each saved model."""
+  """Returns each stage's status, and the values of each saved model."""
   with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
     statuses = [x['status'] for x in running.run(program)]
     models = []
     for saved in sorted(pathlib.Path().glob('*/model')):
       model = running.load(program, saved.parent)
       leaves = jax.tree.leaves((model.params, model.state))
-      content = b''.join(np.asarray(x).tobytes() for x in leaves)
-      models.append(hashlib.sha256(content).hexdigest()[:16])
+      models.append([y for x in leaves for y in np.ravel(x).tolist()])
   return {'statuses': statuses, 'models': models}
 
 
-def _compare(count, release, is_built_in):
+def _distance(now, then):
+  """Returns the largest relative distance of two models, in the L2 norm."""
+  shapes = [(x['statuses'], [*map(len, x['models'])]) for x in (now, then)]
+  if shapes[0] != shapes[1]:
+    return np.inf
+  pairs = zip(now['models'], then['models'], strict=True)
+  found = (
+    np.linalg.norm(np.subtract(x, y)) / np.linalg.norm(y) for x, y in pairs
+  )
+  return np.max([0, *found])
+
+
+def _compare(count, release, is_built_in, within):
   """Returns how many programs differ. A refused one does not add to the count."""
   trained, differing = collections.Counter(), 0
   for seed in filter(_is_reproducible, itertools.count()):
@@ -112,9 +124,9 @@ def _compare(count, release, is_built_in):
     now = parameters_of(program)
     then = releases.call(release, parameters_of, program)
     runtime = program['stages'][0]['runtime']
-    differing += now != then
-    verdict = 'is equal' if now == then else f'was {then}'
-    print(seed, runtime, now, verdict, flush=True)
+    distance = _distance(now, then)
+    differing += not distance <= within
+    print(seed, runtime, now['statuses'], f'{distance:.1e}', flush=True)
     trained[runtime] += bool(now['models'])
     if trained.total() >= count:
       break
@@ -140,9 +152,14 @@ def main():
   parser.add_argument(
     '--built_in', action='store_true', help='Compare only built-in tasks.'
   )
+  parser.add_argument(
+    '--within', type=float, default=0, help='The distance that is allowed.'
+  )
   args = parser.parse_args()
   if args.release:
-    return int(_compare(args.count, args.release, args.built_in) > 0)
+    return int(
+      _compare(args.count, args.release, args.built_in, args.within) > 0
+    )
   _print_digests(args.count)
   return 0
 
