@@ -1,6 +1,7 @@
 """Converts between the forms in which callers may pass a configuration."""
 
 import copy
+import dataclasses
 
 from ml_collections import ConfigDict
 from ml_collections import FieldReference
@@ -54,7 +55,10 @@ def editable(config: AnyConfig) -> ConfigDict:
 def _unresolved(run: RunConfig) -> ConfigDict:
   config = builder.default_config(run.task)
   config.update(schema.unflatten(schema.as_given(run)))
-  if builder.resolve(config) != run:
+  made = builder.resolve(config)
+  # The rates of a method are now named, which changes only their record.
+  inner = dataclasses.replace(made.inner, lr_reason=run.inner.lr_reason)
+  if dataclasses.replace(made, inner=inner, given=run.given) != run:
     got = (
       'a resolved config whose own settings cannot be told from derived ones'
     )

@@ -86,7 +86,7 @@ def apply(
   """
   recorded: Mapping[str, object] = {}
   if workdir is not None and is_run(workdir):
-    recorded = _stored_settings(workdir)
+    recorded = stored_settings(workdir)
   try:
     if flat['branch_from']:
       return _apply_parent(flat, flags, workdir if recorded else None, warn)
@@ -143,7 +143,7 @@ def _apply_parent(
     fix = 'for the weights of any other model, use init_from'
     return [Problem(f'branch_from={source}', got, 'a run directory', fix)]
   flat['branch_from'] = str(source)
-  stored = _stored_settings(folder)
+  stored = stored_settings(folder)
   provenance.fall_back_on(RunDir(folder).provenance)
   names = (str(x.get('data.tokenizer', '')) for x in (stored, flat))
   if model_record.can_name_tokenizer(folder, *names):
@@ -201,7 +201,7 @@ def source_run(
   return None
 
 
-def _stored_settings(folder: pathlib.Path) -> dict[str, object]:
+def stored_settings(folder: pathlib.Path) -> dict[str, object]:
   tree = hub.read_json(folder / hub.CONFIG)['config']
   assert isinstance(tree, dict)
   return serialization.upgraded(tree)
@@ -306,7 +306,7 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
       fix = f'give the folder {folder.parent}'
     raise UserError([Problem(where, got, _SOURCES, fix)])
   if is_run(folder):
-    earlier = _stored_settings(folder)
+    earlier = stored_settings(folder)
     published = earlier['checkpoint.base_model'] or earlier['init_from']
     origin = _recorded_origin(source, earlier)._replace(
       base_model=str(published) if earlier['lora.rank'] else NO_BASE

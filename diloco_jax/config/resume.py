@@ -21,8 +21,11 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 
+# These concern only the comparison of a stored result with a call.
+DECLARATIONS = 'checkpoint.keep_unverified', 'checkpoint.code_version'
 # A resume fills these in, so they are not reported as the user's changes.
 BOOKKEEPING = (
+  *DECLARATIONS,
   'sync.data_shards',
   'sync.spare_islands',
   'data.first_shards',
@@ -31,6 +34,7 @@ BOOKKEEPING = (
   'checkpoint.base_model',
   'checkpoint.branch_point',
   'lora.tokens',
+  'inner.lr_reason',
 )
 # At 0, the optimizer has another state, which a checkpoint would not fit.
 _SWITCHES = ('inner.clip', 'outer.momentum')

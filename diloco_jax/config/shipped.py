@@ -1,8 +1,8 @@
 """Tells the values of a shipped config from those that the user has chosen.
 
-The RoPE base of a shipped config is marked until something assigns to it, also in
-copies of the config and in configs that build on it. It yields to that of a pretrained
-model, whereas a user's own value does not.
+The RoPE base and the learning rates of a shipped config are marked until something
+assigns to them, also in copies of the config and in configs that build on it. They yield
+to those of a pretrained model, whereas a user's own values do not.
 
 A shipped config also carries a copy of its values, so that a method can replace them
 without a warning. The copy lives in a field that is a reference anyway, because
@@ -67,14 +67,25 @@ def _is_shipped(get_config: Callable[[], ConfigDict]) -> bool:
   return folder == pathlib.Path(builtin.__file__).resolve().parent
 
 
+def _mark(section: ConfigDict, name: str) -> None:
+  given = dict(section.items(preserve_field_references=True))[name]
+  field = _Field(copy.copy(given), float)
+  field.is_shipped = True
+  del section[name]
+  section[name] = field
+
+
 def _remembered(config: ConfigDict) -> ConfigDict:
+  for name in 'lr', 'muon_lr':
+    if config.inner[name] is not None and not config.init_from:
+      _mark(config.inner, name)
   carrier = _Carrier(config.sync.tensors, str)
   del config.sync['tensors']
   # The copy of a reference keeps its formula when the user assigns to the field.
   carrier.shipped = {
     k: copy.copy(x)
     for k, x in _fields(config)
-    if k in OWNED | migrations.SHIPPED_PATHS
+    if k in {*OWNED, *migrations.SHIPPED_PATHS, 'model.width'}
   }
   config.sync['tensors'] = carrier
   return config
@@ -100,10 +111,7 @@ def with_history(
   def decorated() -> ConfigDict:
     config = get_config()
     if 'rope_theta' in config.model:
-      field = _Field(config.model.rope_theta, float)
-      field.is_shipped = True
-      del config.model['rope_theta']
-      config.model['rope_theta'] = field
+      _mark(config.model, 'rope_theta')
     return _remembered(config)
 
   return decorated
@@ -137,15 +145,14 @@ def without_formulas(config: ConfigDict) -> ConfigDict:
     if isinstance(field, _Carrier):
       field.shipped = {k: _value(x) for k, x in field.shipped.items()}
     is_marked = isinstance(field, _Field) and field.is_shipped
-    if isinstance(field, FieldReference) and not is_marked:
+    if isinstance(field, FieldReference):
       field.set(field.get(), type_safe=False)
+    if isinstance(field, _Field):
+      field.is_shipped = is_marked
   return made
 
 
-def has_shipped_rope_base(config: ConfigDict) -> bool:
-  """Returns whether the user has left a shipped config's RoPE base unchanged."""
-  model = config.get('model')
-  if not isinstance(model, ConfigDict):
-    return False
-  field = dict(model.items(preserve_field_references=True)).get('rope_theta')
-  return isinstance(field, _Field) and field.is_shipped
+def marked(config: ConfigDict) -> set[str]:
+  """Returns the marked settings, to which the user has assigned nothing."""
+  fields = _fields(config)
+  return {k for k, x in fields if isinstance(x, _Field) and x.is_shipped}

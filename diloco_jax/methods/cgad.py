@@ -22,7 +22,7 @@ from diloco_jax.methods.common import Tensors
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   outer_lr: float = 0.02,
   decay: float = 0.2,
   cutoff: float = 32.0,

@@ -35,7 +35,7 @@ from diloco_jax.methods import common
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   outer_lr: float = 0.7,
   outer_momentum: float = 0.5,
 ) -> common.Method:

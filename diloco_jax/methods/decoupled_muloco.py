@@ -25,7 +25,7 @@ from diloco_jax.methods import scales
 def make(
   setup: common.Setup,
   width: int | None = None,
-  lr_scale: float = 1.0,
+  lr_scale: common.RateFactor = 1.0,
   warmup_steps: int = 50,
   outer_lr: float | None = None,
   outer_momentum: float | None = None,

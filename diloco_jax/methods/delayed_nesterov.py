@@ -34,7 +34,7 @@ class State(NamedTuple):
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   outer_lr: float = 0.7,
   outer_momentum: float = 0.3,
 ) -> common.Method:

@@ -62,7 +62,7 @@ def merge(messages: Sequence[Tensors], weights: jax.Array) -> Tensors:
 
 def make(
   setup: common.Setup,
-  lr: float = 0.02,
+  lr: common.AdamRate = 0.02,
   error_decay: float = 0.99,
   weight_decay: float = 0.08,
   as_published: bool = True,

@@ -43,7 +43,7 @@ def scale_by_shared_adam(
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   b1: float = 0.9,
   b2: float = 0.99,
 ) -> common.Method:

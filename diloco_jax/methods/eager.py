@@ -66,7 +66,7 @@ def rule(
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   outer_lr: float = 0.65,
   outer_momentum: float = 0.4,
 ) -> common.Method:

@@ -23,7 +23,7 @@ from diloco_jax.methods.common import Tensors
 
 def make(
   setup: common.Setup,
-  lr: float = 0.007071,
+  lr: common.AdamRate = 0.007071,
   outer_lr: float = 1.521,
   b1: float = 0.6,
 ) -> common.Method:

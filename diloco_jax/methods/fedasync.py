@@ -27,7 +27,10 @@ SEND_PARAMETERS = algorithm.IslandRule(
 
 
 def make(
-  setup: common.Setup, lr: float = 0.01, mixing: float = 0.8, power: float = 0.5
+  setup: common.Setup,
+  lr: common.AdamRate = 0.01,
+  mixing: float = 0.8,
+  power: float = 0.5,
 ) -> common.Method:
   def arrive(
     local: Tensors, state: tuple[()], params: Tensors, staleness: jax.Array

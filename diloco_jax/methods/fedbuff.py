@@ -38,7 +38,10 @@ def _is_over(progress: jax.Array, length: int) -> jax.Array:
 
 
 def make(
-  setup: common.Setup, lr: float = 0.01, outer_lr: float = 1.0, buffer: int = 0
+  setup: common.Setup,
+  lr: common.AdamRate = 0.01,
+  outer_lr: float = 1.0,
+  buffer: int = 0,
 ) -> common.Method:
   size = buffer or setup.islands
 

@@ -34,7 +34,7 @@ class Memory(NamedTuple):
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   outer_lr: float = 1.0,
   beta: float = 0.5,
 ) -> common.Method:

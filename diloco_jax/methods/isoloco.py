@@ -45,7 +45,7 @@ def merge(
 
 def make(
   setup: common.Setup,
-  lr: float = 0.007071,
+  lr: common.AdamRate = 0.007071,
   outer_lr: float = 1.4,
   outer_momentum: float = 0.7585,
 ) -> common.Method:

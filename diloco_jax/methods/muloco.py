@@ -31,8 +31,8 @@ def muon(
 
 def make(
   setup: common.Setup,
-  lr: float = 0.02,
-  adam_lr: float = 0.03,
+  lr: common.MuonRate = 0.02,
+  adam_lr: common.RateBesideMuon = 0.03,
   outer_lr: float = 1.0,
   outer_momentum: float = 0.7143,
 ) -> common.Method:

@@ -82,15 +82,18 @@ def with_optimizer(
 
 
 def make(
-  setup: common.Setup, lr: float = 0.02, b1: float = 0.8, b2: float = 0.99
+  setup: common.Setup,
+  lr: common.AdamRate = 0.02,
+  b1: float = 0.8,
+  b2: float = 0.99,
 ) -> common.Method:
   return with_optimizer(setup, common.clipped(common.adamw(setup, lr, b1, b2)))
 
 
 def with_muon(
   setup: common.Setup,
-  lr: float = 0.03,
-  adam_lr: float = 0.06,
+  lr: common.MuonRate = 0.03,
+  adam_lr: common.RateBesideMuon = 0.06,
   momentum: float = 0.9,
 ) -> common.Method:
   method = with_optimizer(setup, muloco.muon(setup, lr, adam_lr, momentum))

@@ -31,7 +31,7 @@ def merge_steps(setup: common.Setup) -> set[int]:
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   b1: float = 0.8,
   b2: float = 0.99,
 ) -> common.Method:

@@ -49,7 +49,7 @@ def correct_drift(period: int) -> optax.GradientTransformation:
 
 def make(
   setup: common.Setup,
-  lr: float = 0.01,
+  lr: common.AdamRate = 0.01,
   outer_lr: float = 1.3,
   b1: float = 0.8,
 ) -> common.Method:

@@ -48,7 +48,7 @@ def merge(messages: Sequence[Tensors], weights: jax.Array) -> Tensors:
 
 def make(
   setup: common.Setup,
-  lr: float = 0.005,
+  lr: common.AdamRate = 0.005,
   outer_lr: float = 1.3,
   error_decay: float = 0.55,
   as_published: bool = True,

@@ -72,7 +72,7 @@ def update(
 def make(
   setup: common.Setup,
   lr: float = 0.075,
-  adam_lr: float = 0.03,
+  adam_lr: common.RateBesideMuon = 0.03,
   outer_lr: float = 1.0,
   outer_momentum: float = 0.6,
 ) -> common.Method:

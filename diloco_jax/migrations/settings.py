@@ -30,7 +30,7 @@ ADDED: Mapping[str, Value] = {
   'data.first_shards': 0, 'data.skip_steps': 0, 'data.mask_documents': False,
   'data.end_token': -1, 'data.chat_template': '', 'data.skip_unusable': True,
   'data.epochs': 0.0, 'inner.muon_lr': 0.02, 'inner.muon_momentum': 0.95,
-  'inner.muon_bf16': False, 'inner.schedule': 'cosine',
+  'inner.muon_bf16': False, 'inner.lr_reason': '', 'inner.schedule': 'cosine',
   'inner.decay_fraction': 0.2, 'inner.warmup_lr_ratio': 0.0,
   'inner.decay_all': False, 'inner.relative_state': False,
   'inner.fixed_references': False, 'sync.split': False,
@@ -46,6 +46,7 @@ ADDED: Mapping[str, Value] = {
   'launch.island_checkpoints': True, 'launch.transport.proxy': '',
   'launch.transport.tls': True,
   'checkpoint.wall_every_s': 600.0, 'checkpoint.keep_every': 0,
+  'checkpoint.keep_unverified': False, 'checkpoint.code_version': '',
   'checkpoint.time_share': 0.0, 'checkpoint.first_hash': '',
   'checkpoint.frozen_digest': '', 'checkpoint.base_model': '',
   'checkpoint.branch_point': '', 'metrics.eval_every_steps': 0,
@@ -68,6 +69,8 @@ RETIRED = (
   'sync.adaptive_timeouts',
   'inner.fixed_references',
 )
+# Up to version 0.11, these defaults were constants, so any other value was chosen.
+_CONSTANTS = {'inner.lr': 6e-3, 'inner.muon_lr': 0.02, 'inner.muon_bf16': False}
 FIRST_TENSORS = 'legacy'  # The value of `sync.tensors` up to version 0.2.
 
 # The values that shipped configs had up to a version, and those that they have now.
@@ -178,9 +181,9 @@ def upgraded(
   if 'migrated.revision' not in flat:
     flat |= _of_retired(flat, retired)
   given = flat.get('given', [])
-  if flat.get('inner.muon_bf16') and isinstance(given, list):
-    # Up to version 0.11, only a user could have turned it on.
-    flat['given'] = sorted({*given, 'inner.muon_bf16'})
+  if 'inner.lr_reason' not in stored and isinstance(given, list):
+    chosen = (k for k, x in _CONSTANTS.items() if flat.get(k, x) != x)
+    flat['given'] = sorted({*given, *chosen})
   moved = {k: modules.present_path(x) for k, x in flat.items() if k in known}
   if flat.get('model.attention') == 'triton':  # JAX no longer has this kernel.
     moved['model.attention'] = 'auto'

@@ -120,7 +120,9 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
     ]
     raise UserError(named) from e
   # How often a run saves changes no result, so it must not change its folder.
-  saving = dataclasses.replace(run.checkpoint, wall_every_s=0.0)
+  saving = dataclasses.replace(
+    run.checkpoint, wall_every_s=0.0, keep_unverified=False, code_version=''
+  )
   text = serialization.to_json(dataclasses.replace(run, checkpoint=saving))
   digest = hashlib.sha256(text.encode()).hexdigest()[:12]
   return Run(arm, seed, settings, config, f'seed{seed}_{digest}')

@@ -57,6 +57,8 @@ def _settings(run: RunConfig, *ignored: str) -> str:
     *ignored,
     'checkpoint.first_hash',
     'checkpoint.wall_every_s',
+    'inner.lr_reason',
+    *resume.DECLARATIONS,
     'mesh.topology',  # Only `plan` and the launchers read it.
   }
   return repr([(x, flat[x]) for x in sorted(paths)])
@@ -99,7 +101,10 @@ def _folders(
         )
         own = dataclasses.replace(asked, sync=sync)
       continued = resume.continued(own, there)
-      if _settings(continued, *ignored) == _settings(there, *ignored):
+      # The runs of an arm must not mix an earlier default rate with today's.
+      rates = {(x.inner.lr, x.inner.muon_lr) for x in (asked, there)}
+      is_same = _settings(continued, *ignored) == _settings(there, *ignored)
+      if is_same and len(rates) == 1:
         found[run.folder] = name
   return found
 

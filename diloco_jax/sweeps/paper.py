@@ -388,7 +388,6 @@ def write(
     for run, row in zip(runs, read.rows, strict=True):
       row['status'] = _outcome(comparison, run, read.totals)[0]
       row['gap'] = results.gap(row, run.baseline, read.totals)
-      row['reused'] = results.mark(run, comparison.reused)
       row['bracketed'] = winners.bracketed(arms[run.arm])
       finals.append({'scenario': scenario} | row)
     evaluations += [{'scenario': scenario} | x for x in read.evaluations]
@@ -402,8 +401,7 @@ def write(
   head = [x for x in shown[0] if x not in _needless_columns(rows)]
   cells: comparison_lib.Table = [tuple(x[k] for k in head) for x in shown]
   warnings += earlier_runs.warnings(all_runs, workdir / results.RUNS)
-  unverified = results.unverified(all_runs, comparison.reused)
-  notes = [*_notes(comparison, rows), *warnings, *unverified]
+  notes = [*_notes(comparison, rows), *warnings]
   tables.write(workdir / 'table', head, cells, notes)
   flat = [{k: y for k, y in x.items() if k != 'best'} | x['best'] for x in rows]
   tables.write_csv(workdir / TABLE, flat)

@@ -334,27 +334,6 @@ def clock_of(runs: Sequence[design.Run]) -> str:
   return 'real' if is_real else 'simulated'
 
 
-def mark(run: design.Run, omissions: Mapping[str, str]) -> str | None:
-  """Returns a run's cell in the column `reused`."""
-  if run.folder not in omissions:
-    return None
-  return f'unverified: {x}' if (x := omissions[run.folder]) else 'verified'
-
-
-def unverified(
-  runs: Sequence[design.Run], omissions: Mapping[str, str]
-) -> Iterator[str]:
-  """Yields a sentence for each reason why runs of an earlier call were not compared."""
-  arms: dict[str, dict[str, None]] = {}
-  for run in (x for x in runs if omissions.get(x.folder)):
-    arms.setdefault(omissions[run.folder], {})[run.arm] = None
-  for reason, names in arms.items():
-    yield (
-      f'Kept without a full comparison, because {reason}: {"; ".join(names)}. Pass'
-      ' --retrain (retrain=True) if their code or data has changed.'
-    )
-
-
 def _trend(
   runs: Sequence[design.Run],
   grid: design.Grid,
@@ -408,14 +387,11 @@ def write(
   grid: design.Grid,
   workdir: pathlib.Path,
   errors: Mapping[str, str],
-  reused: Mapping[str, str],
 ) -> tuple[list[reader.Row], str]:
   """Writes the tables, PAGE and figures, and returns the rows and the summary as text."""
   read = read_runs(runs, workdir, errors)
   rows, totals = read.rows, read.totals
-  pairs = zip(rows, runs, strict=True)
-  marked = [row | {'reused': mark(x, reused)} for row, x in pairs]
-  tables.write_csv(workdir / TABLE, marked)
+  tables.write_csv(workdir / TABLE, rows)
   tables.write_csv(workdir / CURVES, read.evaluations)
   clock = clock_of(runs)
   metrics = shown_metrics(rows, scalars.EVAL)
@@ -434,7 +410,6 @@ def write(
   ]
   for line in warnings:
     logs.tell(logs.WARNING, line)
-  notes += unverified(runs, reused)
   tables.write(workdir / 'sweep_table', head, arms, [*notes, *warnings])
   charts = [_trend(runs, grid, read, workdir), *_charts(read, workdir, clock)]
   sections = (

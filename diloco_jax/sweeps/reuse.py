@@ -1,5 +1,8 @@
 """Decides which stored runs of a sweep are of the work that a call asks for."""
 
+from collections.abc import Iterator
+import contextlib
+import dataclasses
 import pathlib
 
 from diloco_jax import config as config_lib
@@ -13,13 +16,15 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import user_objects
-from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import keeping
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.work import Work
+from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.tasks.base import Task
 
 AnyTask = Task | user_objects.TaskFactory | None
+_RETRAINING = 'pass --retrain (retrain=True)'
 
 
 def prepared(
@@ -42,47 +47,77 @@ class Reuse:
 
   Attributes:
     current: The folders of the runs that this call has compared or trained.
-    omissions: For each run of an earlier call that is kept, by its folder, why it
-      could not be compared in full, or ''.
   """
 
-  def __init__(self) -> None:
+  def __init__(self, *, has_reported: bool) -> None:
+    """If the sweep `has_reported` its results, only the user may discard one."""
     self.current: set[str] = set()
-    self.omissions: dict[str, str] = {}
+    self._has_reported = has_reported
     self._confirmed: set[object] = set()
+    self._answered: set[pathlib.Path] = set()  # Not yet in their records.
 
-  def _compared(
+  @contextlib.contextmanager
+  def _work(
     self, task: AnyTask, run: design.Run, folder: pathlib.Path
-  ) -> verification.Verdict:
-    if record.read(folder) is None:
-      return verification.Verdict(omitted=[verification.NO_RECORD])
+  ) -> Iterator[Work]:
     stored = serialization.load(folder)
+    asked = run.config.checkpoint
+    checkpoint = dataclasses.replace(
+      stored.checkpoint,
+      keep_unverified=asked.keep_unverified,
+      code_version=asked.code_version,
+    )
     if extensions.is_path(stored.task):  # A factory may set global variables.
       jax_context.forget_traces(task, stored)
     with compile_cache.using(shared_cache.folder()):
       _, made = prepared(task, run, stored)
       with jax_context.without_mesh(made, stored):
-        work = Work(stored, made)
-        return verification.compare(work, folder, confirmed=self._confirmed)
+        yield Work(dataclasses.replace(stored, checkpoint=checkpoint), made)
 
-  def verdict(
+  def objection(
     self,
     task: AnyTask,
     run: design.Run,
     folder: pathlib.Path,
     *,
     has_ended: bool,
-  ) -> verification.Verdict:
-    """Compares a stored run. Raises UserError if its code or data is random."""
+  ) -> str:
+    """Returns why a stored run must be trained again, or ''. It changes nothing.
+
+    Raises:
+      UserError: The run cannot be verified, and the user must decide.
+    """
+    keeps = run.config.checkpoint.keep_unverified
     try:
-      verdict = self._compared(task, run, folder)
+      with self._work(task, run, folder) as work:
+        verdict = verification.compare(work, folder, confirmed=self._confirmed)
+        if has_ended and keeping.needs_recording(work, verdict):
+          self._answered.add(folder)
     except Exception as error:  # The task's code may raise anything.
-      # An unfinished run reports the error when it resumes.
-      if has_ended and not verification.is_lacking(error):
+      if not has_ended:
+        return ''  # It reports the error when it resumes.
+      if not verification.is_lacking(error):
         raise
-      cause = extensions.describe_error(error)
-      return verification.Verdict(
-        omitted=[f'its task cannot be made ({cause})']
-      )
-    verdict.refuse_random(folder)
-    return verdict
+      cause = f'its task cannot be made ({extensions.describe_error(error)})'
+      verdict = verification.Verdict(unknown=[cause], is_lacking=True)
+    if verdict.changed:
+      return f'it differs in {verdict.changes}'
+    if not verdict.doubts or (keeps and not verdict.undeclared):
+      return ''
+    if has_ended and (self._has_reported or verdict.is_lacking):
+      raise verdict.refusal(folder, _RETRAINING)
+    return '' if verdict.is_lacking else verdict.doubts
+
+  def record(
+    self, task: AnyTask, run: design.Run, folder: pathlib.Path
+  ) -> None:
+    """Adds the user's answer to the record of a run that is kept."""
+    if folder not in self._answered:
+      return
+    with (
+      buckets.training(folder) as local,
+      self._work(task, run, local) as work,
+    ):
+      verdict = keeping.keep(work, local, keeping.exported_step(local))
+    if verdict.doubts:
+      raise verdict.refusal(folder, _RETRAINING)

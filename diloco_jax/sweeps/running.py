@@ -335,24 +335,21 @@ def pending(
     if _has_result(root / x) or (not retries and divergence(root / x))
   }
   with accelerators.least_memory() if jobs > 1 else contextlib.nullcontext():
-    verdicts = {
-      name: reuse.verdict(task, run, root / name, has_ended=name in ended)
+    objections = {
+      name: reuse.objection(task, run, root / name, has_ended=name in ended)
       for name, run in distinct.items()
       if name not in reuse.current
       and (name in ended or _can_resume(root / name))
     }
-  for name, verdict in verdicts.items():
-    run = distinct[name]
-    if verdict.changed:
-      text = f'runs again, because it differs in {verdict.changes}'
-      logs.tell('sweep', f'{run.arm}, seed {run.seed}, {text}')
+    for name in objections:
+      reuse.record(task, distinct[name], root / name)
+  for name, objection in objections.items():
+    if objection:
+      run = distinct[name]
+      text = f'{run.arm}, seed {run.seed}, runs again, because {objection}'
+      logs.tell('sweep', text)
       move_aside(root / name)
       ended.discard(name)
-    elif name in ended:
-      reuse.omissions[name] = verdict.omissions
-      if verdict.data_version is not None:
-        with buckets.training(root / name) as local:
-          verdict.adopt(local)
   reuse.current.update(distinct)
   return [x for name, x in distinct.items() if name not in ended]
 

@@ -272,7 +272,7 @@ def sweep(
     retrain: Whether to move the earlier runs to `replaced/` and train them again.
 
   Returns:
-    The rows of `results.csv`, one for each run, without the column `reused`.
+    The rows of `results.csv`, one for each run.
 
   Raises:
     UserError: An arm is invalid, or `workdir` cannot be used.
@@ -296,8 +296,8 @@ def sweep(
     folder = root.parent
     if retrain:
       _set_aside(runs, root)
-    reuse = Reuse()
+    reuse = Reuse(has_reported=(folder / results.PAGE).exists())
     runs, errors = _train(runs, root, jobs, task, reuse)
-    rows, text = results.write(runs, grid, folder, errors, reuse.omissions)
+    rows, text = results.write(runs, grid, folder, errors)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {where}')  # noqa: T201
   return rows

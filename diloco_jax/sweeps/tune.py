@@ -61,7 +61,7 @@ class _Rounds:
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
     self.errors: dict[str, str] = {}
-    self.reuse = Reuse()
+    self.reuse = Reuse(has_reported=(root.parent / paper.PAGE).exists())
 
   def train(
     self, runs: Sequence[design.Run], left: int, *, keeps_models: bool
@@ -307,7 +307,6 @@ def _execute(
       trials,
       rounds.errors,
       frozenset(x for x in rounds.errors if running.divergence(root / x)),
-      rounds.reuse.omissions,
       _changed(base),
       _command(call),
       _varied(call),

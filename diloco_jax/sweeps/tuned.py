@@ -100,7 +100,6 @@ class Comparison(NamedTuple):
     trials: The limit on each arm's trials.
     errors: The message of each final run that has failed or diverged, by its folder.
     diverged: The folders among them whose runs have diverged.
-    reused: `Reuse.omissions` of the runs that an earlier call has trained.
     config: The settings that all runs share and that differ from the defaults.
     command: The command line or the call, as text.
     varied: The one numeric setting in which the scenarios differ, with its value in
@@ -113,7 +112,6 @@ class Comparison(NamedTuple):
   trials: int
   errors: Mapping[str, str]
   diverged: frozenset[str]
-  reused: Mapping[str, str]
   config: Mapping[str, object]
   command: str
   varied: Mapping[str, Mapping[str, float]]

@@ -27,14 +27,24 @@ class InnerOptions:
     NamesOrImportPath(('adamw', 'muon')),
   )
   lr: float = setting(
-    6e-3, 'Peak learning rate of AdamW.', POSITIVE, scope=ADJUSTABLE
+    6e-3,
+    'Peak learning rate of AdamW.',
+    POSITIVE,
+    scope=ADJUSTABLE,
+    derived='0.006, or less for a wide or pretrained model',
+    fallback=6e-3,
   )
   muon_lr: float = setting(
     0.02,
     'Peak learning rate of Muon.',
     POSITIVE,
     scope=ADJUSTABLE,
+    derived='0.02, or less for a pretrained model',
+    fallback=0.02,
     needs='inner.optimizer=muon',
+  )
+  lr_reason: str = setting(
+    '', 'Where the learning rates come from.', scope=ISLAND, is_recorded=True
   )
   muon_momentum: float = setting(
     0.95,

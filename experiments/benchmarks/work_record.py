@@ -84,8 +84,9 @@ def _large(folder: pathlib.Path) -> None:
   position = Position(SampleRange(0, 1, 0, -1))
 
   def record() -> None:
-    Opening(Work(run, task)).write(folder, is_resumed=False)
-    Streams(folder).add_loss(0, task, np.zeros(_BATCH, np.int32))
+    Opening(Work(run, task)).write(folder, None)
+    streams = Streams(folder, rolls_back=True)
+    streams.begin(0, task, np.zeros(_BATCH, np.int32))
 
   def read(streams: Streams | None) -> None:
     feed = Feed(Reader(task).open(position))
@@ -103,7 +104,7 @@ def _large(folder: pathlib.Path) -> None:
   print(f'recording the programs: {_seconds(record):.1f} CPU seconds')
   streams = Streams(folder)
   added_s = _seconds(lambda: read(streams)) - _seconds(lambda: read(None))
-  streams.flush()
+  streams.save()
   print(f'the digest of a batch: {1000 * added_s / _BATCHES:.2f} ms')
   print(
     f'verifying, with {_BATCHES} batches: {_seconds(verify):.1f} CPU seconds'

@@ -140,7 +140,8 @@ EXCEPTIONS = {
   'They choose how a result is computed, and must not change it.': (
     'model.attention model.loss_chunk model.remat model.remat_policy model.scan '
     'model.splash_block mesh.offload mesh.processes mesh.topology data.workers '
-    'data.stall_s data.cache_dir data.cache_gib checkpoint.wall_every_s'
+    'data.stall_s data.cache_dir data.cache_gib checkpoint.wall_every_s '
+    'checkpoint.keep_unverified checkpoint.code_version'
   ),
   'They concern processes, connections and logs instead of training.': (
     'launch.transport. launch.restart. launch.address launch.port '

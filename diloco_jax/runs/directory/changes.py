@@ -105,7 +105,7 @@ def updated(
   new = schema.to_flat(planned.run)
   if not (paths := _changed(planned.run, workdir)):
     return history
-  incarnation, step, tokens = _position(planned, workdir, memory)
+  incarnation, step, tokens = position(planned, workdir, memory)
   time = datetime.datetime.now(datetime.UTC).isoformat(timespec='seconds')
   added = [
     Change(x, old.get(x), new[x], step, time, incarnation) for x in paths
@@ -135,7 +135,7 @@ def updated(
   return history + added
 
 
-def _position(
+def position(
   planned: assembly.Layout, workdir: pathlib.Path, memory: Memory | None
 ) -> tuple[int, int, int]:
   """Returns the last incarnation, and the step and tokens that the run resumes at."""

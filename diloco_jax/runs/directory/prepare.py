@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import functools
 import json
+import math
 import pathlib
 import secrets
 import shutil
@@ -25,6 +26,7 @@ from diloco_jax.errors import check_all
 from diloco_jax.host import extensions
 from diloco_jax.host import heartbeat
 from diloco_jax.host.fs import disk
+from diloco_jax.protocol.syncer.tape_reader import Memory
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -45,8 +47,9 @@ from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import resume as resume_lib
 from diloco_jax.runs.directory import task_object
 from diloco_jax.runs.directory.lock import Lock
+from diloco_jax.runs.identity import keeping
+from diloco_jax.runs.identity import opening as opening_lib
 from diloco_jax.runs.identity import record
-from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.opening import Opening
 from diloco_jax.runs.identity.work import Work
 from diloco_jax.runs.monitoring import tracking
@@ -61,6 +64,7 @@ from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
+from diloco_jax.telemetry.analysis import summary as summary_lib
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.training import frozen
 
@@ -155,7 +159,7 @@ def prepare(
       got = 'initial parameters for a task with frozen ones'
       fix = 'the syncer sends no frozen parameters; load them in task.init'
       raise UserError([Problem('params', got, 'none', fix)])
-  return _open(checked, has_islands, _run_id_of_token, params, reads_data)
+  return _open(checked, has_islands, _run_id_of_token, params)
 
 
 def check(
@@ -233,22 +237,47 @@ def _check_first_batches(
   )
   is_continued = run.branch_from or RunDir(workdir).syncer_tape.exists()
   if run.has_workers or is_continued or not is_in_process:
-    first_batches.check(run, task, only_warns=record.began_earlier(workdir))
+    first_batches.check(
+      run, task, only_warns=record.read(workdir).began_earlier
+    )
 
 
-def _verify_complete(checked: Checked, reads_data: bool) -> None:
-  """Raises UserError if a complete run is of other work."""
+def _verify_complete(checked: Checked, has_islands: bool) -> None:
+  """Raises UserError if a complete run is of other work. A syncer returns none."""
   planned, task, workdir, data, *_ = checked
   changes.check_none(planned.run, workdir)
-  if not reads_data:
-    verification.tell_of_omission('its code and data are with its islands')
-    return
-  verdict = verification.require_same(
-    Work(planned.run, task), workdir, is_complete=True
-  )
-  verdict.adopt(workdir)
+  if has_islands:
+    step = keeping.exported_step(workdir)
+    keeping.require_same(Work(planned.run, task), workdir, step)
   if data is not None:
     data_check.warn_of_change(workdir, data)
+
+
+def _compare_resumed(checked: Checked, memory: Memory | None) -> int:
+  """Compares a run that resumes with its record, and returns its global step.
+
+  Raises:
+    UserError: The call has nothing left to train, and other work than the model.
+  """
+  planned, task, workdir, _, _, opening, _ = checked
+  run, exported = planned.run, keeping.exported_step(workdir)
+  step = changes.position(planned, workdir, memory)[1]
+  step = max(step, int(exported) if exported < math.inf else 0)
+  if opening is None:
+    return step
+  stored = record.read(workdir)
+  standing = stored.until(step).stages
+  # An extension may have ended before it saved a step.
+  was_extended = any(x.is_extension for x in stored.stages[len(standing) :])
+  budget = max(step, standing[-1].steps if standing and was_extended else 0)
+  if standing and run.steps <= budget and not run.counts_epochs:
+    keeping.require_same(Work(run, task), workdir, step, asks=was_extended)
+  is_complete = summary_lib.stored(workdir).get('status') == report.OK
+  before = serialization.load(workdir)
+  opening.note_changes(
+    workdir, before, step, extends=is_complete or was_extended
+  )
+  return step
 
 
 def _store_start(checked: Checked, params: PyTree) -> None:
@@ -345,7 +374,6 @@ def _open(
   has_islands: bool,
   read_id: Callable[[pathlib.Path], str],
   params: PyTree,
-  reads_data: bool = True,
 ) -> Prepared:
   """Locks the directory, and initializes it or readies its run to resume."""
   planned, task, workdir, data, _, opening, _ = checked
@@ -365,11 +393,10 @@ def _open(
     if again and params is not None:
       seeding.check_same(workdir, params)
     if again and report.is_done(planned.run, workdir):
-      _verify_complete(checked, reads_data)
+      _verify_complete(checked, has_islands)
       if not changes.names_tokenizer(planned.run, workdir):
         return Prepared(planned.run, task, lock, again)
-    if again and opening:
-      opening.note_changes(workdir)
+    step = _compare_resumed(checked, memory) if again else None
     if again and planned.run.checkpoint.every_s:
       best_model.adopt_final(workdir)
     if again and _has_other_held_out(checked):
@@ -392,7 +419,9 @@ def _open(
     if run != planned.run:
       serialization.save(run, workdir, history)
     if opening:
-      opening.write(workdir, is_resumed=again)
+      opening.write(workdir, step)
+    elif not report.is_done(run, workdir):
+      opening_lib.write_unknown(workdir, step)
   return Prepared(run, task, lock, again)
 
 

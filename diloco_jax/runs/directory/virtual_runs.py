@@ -15,6 +15,7 @@ from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.identity import verification
+from diloco_jax.runs.identity import work as work_lib
 from diloco_jax.runs.identity.work import Work
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry.analysis import summary
@@ -109,7 +110,10 @@ def check(
   )
   if not is_new and has_progress(workdir):
     work = Work(checked.planned.run, task)
-    verification.require_same(work, workdir, is_complete=not checked.opening)
+    # An unfinished run no longer needs the model that it has started from.
+    omitted = (work_lib.INITIAL_MODEL,) if checked.opening else ()
+    verdict = verification.compare(work, workdir, omitted=omitted)
+    verification.refuse_changed(verdict, workdir, 'an unfinished')
   return checked
 
 

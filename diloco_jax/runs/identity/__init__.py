@@ -5,4 +5,5 @@
 * `streams` digests the batches that islands read.
 * `record` stores both, which `opening` begins before a run trains.
 * `verification` compares them with a later call.
+* `keeping` lets that call have a stored result, or refuses it.
 """

@@ -1,10 +1,14 @@
 """Checks a run's data before it trains, and writes its record."""
 
+from collections.abc import Mapping
 import contextlib
+import dataclasses
 import pathlib
 
 import jax
 
+from diloco_jax.config import schema
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
@@ -23,6 +27,7 @@ class Opening:
     self._work = work
     self._parts = work.parts()
     self._digests: dict[str, str] = {}
+    self._is_extension = self._has_new_data = False
     for part in filter(self._parts.get, work_lib.HELD_OUT):
       try:
         self._digests[part] = self._parts[part]()
@@ -48,25 +53,41 @@ class Opening:
       return bool(self._work.loss(-1))
     return False
 
-  def note_changes(self, workdir: pathlib.Path) -> None:
-    """Logs what has changed since an unfinished run last trained."""
+  def _changes(
+    self, workdir: pathlib.Path, before: RunConfig, step: int, *, whole: bool
+  ) -> verification.Verdict:
+    # An optimizer's program may depend on the length of its schedule.
+    run = self._work.run
+    inner = dataclasses.replace(run.inner, total_steps=before.inner.total_steps)
+    run = dataclasses.replace(run, steps=before.steps, inner=inner)
     omitted = work_lib.INITIAL_MODEL, work_lib.FAULTS, work_lib.HELD_OUT_DATA
-    verdict = verification.Verdict()
     with contextlib.suppress(Exception):  # Training reports the cause.
-      verdict = verification.compare(
-        self._work, workdir, whole=False, omitted=omitted
+      work = Work(run, self._work.task)
+      return verification.compare(
+        work, workdir, step, whole=whole, omitted=omitted
       )
+    return verification.Verdict()
+
+  def note_changes(
+    self, workdir: pathlib.Path, before: RunConfig, step: int, *, extends: bool
+  ) -> None:
+    """Logs what has changed since a run with the config `before` saved `step`.
+
+    Only a call that `extends` a complete run takes the time to read all batches.
+    """
+    verdict = self._changes(workdir, before, step, whole=extends)
     if verdict.changed:
       logs.tell(
         'changed', f'the run resumes with a change of {verdict.changes}'
       )
-    if {work_lib.DATA, verification.DATA_VERSION} & {*verdict.changed}:
-      record.forget(workdir, record.STREAMS.format('*'))
+    of_data = work_lib.DATA, verification.DATA_VERSION
+    self._has_new_data = any(x in verdict.changed for x in of_data)
+    self._is_extension = extends
 
   def has_other_held_out(self, workdir: pathlib.Path) -> bool:
     """Returns whether the held-out batches or their loss differ from the record's."""
-    before = record.read(workdir)
-    if before is None or before.libraries != record.libraries():
+    *_, before = record.Stage(''), *record.read(workdir).stages
+    if before.parts is None or before.libraries != record.libraries():
       return False
     return any(
       # A part that is random differs from itself.
@@ -75,20 +96,48 @@ class Opening:
       for part, now in self._digests.items()
     )
 
-  def write(self, workdir: pathlib.Path, *, is_resumed: bool) -> None:
-    began_earlier = is_resumed and record.began_earlier(workdir)
-    before = record.read(workdir) if is_resumed else None
-    digests = dict(self._digests)
-    if before and work_lib.INITIAL_MODEL in before.parts:
-      digests[work_lib.INITIAL_MODEL] = before.parts[work_lib.INITIAL_MODEL]
-    for part in self._parts.keys() - digests.keys():
-      digests[part] = ''
-      # Training reports the error, if it matters.
-      with contextlib.suppress(Exception):
-        digests[part] = self._parts[part]()
-    record.forget(workdir, record.LOSS if is_resumed else '*')
-    version = work_lib.data_version(self._work.task)
-    record.write(
-      workdir,
-      record.Record(digests, record.libraries(), version, began_earlier),
+  def write(self, workdir: pathlib.Path, step: int | None) -> None:
+    """Begins a stage at the global step of a resume, or else a new record."""
+    stored = (
+      record.Record([]) if step is None else record.read(workdir).until(step)
     )
+    digests = dict(self._digests)
+    earlier = stored.stages[-1].parts if stored.stages else None
+    if earlier and work_lib.INITIAL_MODEL in earlier:
+      digests[work_lib.INITIAL_MODEL] = earlier[work_lib.INITIAL_MODEL]
+    stage = stage_of(self._work, digests)._replace(
+      step=step if step and stored.stages else -1,
+      is_extension=self._is_extension,
+      has_new_data=self._has_new_data,
+    )
+    stages = [*stored.stages, stage] if stage.step >= 0 else [stage]
+    record.write(workdir, stored._replace(stages=stages))
+
+
+def stage_of(work: Work, known: Mapping[str, str]) -> record.Stage:
+  """Returns a stage with today's digest of each part that is not `known`."""
+  digests = dict(known)
+  for part, digest in work.parts().items():
+    if part not in digests:
+      digests[part] = ''
+      with contextlib.suppress(
+        Exception
+      ):  # Training reports it, if it matters.
+        digests[part] = digest()
+  return record.Stage(
+    record.new_name(),
+    parts=digests,
+    libraries=record.libraries(),
+    settings=schema.config_hash(work.run),
+    steps=work.run.steps,
+    data_version=work_lib.data_version(work.task),
+    code_version=work.run.checkpoint.code_version,
+  )
+
+
+def write_unknown(workdir: pathlib.Path, step: int | None) -> None:
+  """Begins a stage whose code and data are on other machines."""
+  if step is not None:
+    stored = record.read(workdir).until(step)
+    stages = [*stored.stages, record.Stage(record.new_name(), step)]
+    record.write(workdir, stored._replace(stages=stages))

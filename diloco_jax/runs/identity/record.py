@@ -1,14 +1,16 @@
 """Stores the digests of a run's work in its directory.
 
-The process that opens a run writes `record.json`. The first island adds the digest of
-its loss, and each process with islands has a file of the streams that they have read.
+Each call that trains adds a stage to `stages.json`, and each of its processes with
+islands has a file of what they have read. A stage counts once the run has saved a step
+beyond the one at which the stage began. Until then, the stage before it stands.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 import contextlib
 from importlib import metadata
 import json
 import pathlib
+import secrets
 from typing import NamedTuple
 
 import jax
@@ -19,29 +21,61 @@ from diloco_jax.host.fs import deferred
 from diloco_jax.host.fs import disk
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import mixing
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.telemetry.jsonl import Row
 from diloco_jax.version import __version__
 
-_FORMAT = 1
-_RECORD, LOSS, STREAMS = 'record.json', 'loss.json', 'streams_{}.json'
+_FORMAT = 2
+_STAGES = 'stages.json'
+
+
+class Stage(NamedTuple):
+  """The work of one call. Without `parts`, it is unknown.
+
+  Attributes:
+    name: The prefix of its files.
+    step: The global step at which it began, or -1 at the start of the run.
+    parts: The digest of each part, or '' if it could not be traced.
+    libraries: What else decides the program to which code is traced.
+    settings: The configuration hash.
+    steps: Its budget.
+    data_version: That of the task.
+    code_version: That of the config.
+    is_extension: Whether the run was complete before it.
+    has_new_data: Whether the batches of earlier stages no longer count.
+    waived: What the user has accepted cannot be compared.
+  """
+
+  name: str
+  step: int = -1
+  parts: Mapping[str, str] | None = None
+  libraries: str = ''
+  settings: str = ''
+  steps: int = 0
+  data_version: str | None = None
+  code_version: str = ''
+  is_extension: bool = False
+  has_new_data: bool = False
+  waived: Sequence[str] = ()
 
 
 class Record(NamedTuple):
-  """What a run had when it was last opened for training.
+  """The stages of a run, and whether it had trained before it had any."""
 
-  Attributes:
-    parts: The digest of each part, or '' if it could not be traced.
-    libraries: What else decides the program to which code is traced.
-    data_version: That of the task.
-    began_earlier: Whether the run had already trained without a record.
-  """
+  stages: Sequence[Stage]
+  began_earlier: bool = False
 
-  parts: Mapping[str, str]
-  libraries: str
-  data_version: str | None
-  began_earlier: bool
+  def until(self, step: float) -> 'Record':
+    """Returns the stages whose work is in the model of a global step."""
+    return self._replace(stages=[x for x in self.stages if x.step < step])
+
+  @property
+  def with_same_data(self) -> Sequence[Stage]:
+    """The newest stage, and those whose data it continues."""
+    changes = (k for k, x in enumerate(self.stages) if x.has_new_data)
+    return self.stages[max(changes, default=0) :]
 
 
 class Stream(NamedTuple):
@@ -64,6 +98,20 @@ class Stream(NamedTuple):
   digest: int = 0
 
 
+class Reading(NamedTuple):
+  """What the islands of one process have trained on.
+
+  Attributes:
+    loss: An island's index and the digest of its loss, if the user has written it.
+    streams: The batches.
+    is_whole: Whether these are all that can be in the model.
+  """
+
+  loss: tuple[int, str] | None
+  streams: Sequence[Stream]
+  is_whole: bool
+
+
 def libraries() -> str:
   others = map(metadata.version, ('flax', 'optax'))
   return ' '.join(
@@ -76,7 +124,7 @@ def _reading(path: pathlib.Path) -> Iterator[None]:
   try:
     yield
   except (ValueError, TypeError, KeyError) as error:
-    fix = f'delete {path.parent} to keep the run without comparing it'
+    fix = f'delete {path.parent}, which leaves the run unverified'
     got = 'a record that this version cannot read'
     raise UserError([Problem(str(path), got, '', fix)]) from error
 
@@ -88,57 +136,65 @@ def _load(path: pathlib.Path) -> Row:
   return stored
 
 
-def save(workdir: pathlib.Path, name: str, **values: object) -> None:
+def _save(workdir: pathlib.Path, name: str, **values: object) -> None:
   text = json.dumps({'format': _FORMAT, **values}, default=int)
   disk.write_atomic(RunDir(workdir).work / name, text)
 
 
+def new_name() -> str:
+  return secrets.token_hex(4)
+
+
 def write(workdir: pathlib.Path, record: Record) -> None:
-  save(workdir, _RECORD, **record._asdict())
+  """Replaces the record, and then deletes the files of other stages."""
+  stages = [x._asdict() for x in record.stages]
+  _save(workdir, _STAGES, stages=stages, began_earlier=record.began_earlier)
+  kept = _STAGES, *(f'{x.name}_' for x in record.stages)
+  for path in RunDir(workdir).work.glob('*.json'):
+    if not path.name.startswith(kept):
+      deferred.delete(path)
 
 
-def read(workdir: pathlib.Path) -> Record | None:
-  path = RunDir(workdir).work / _RECORD
-  with contextlib.suppress(FileNotFoundError), _reading(path):
-    return Record(**_load(path))
-  return None
-
-
-def began_earlier(workdir: pathlib.Path) -> bool:
-  """Returns whether a run has trained without a record, as before version 0.11."""
-  record = read(workdir)
-  return (
-    record.began_earlier if record else RunDir(workdir).syncer_tape.exists()
-  )
-
-
-def loss(workdir: pathlib.Path) -> tuple[int, str] | None:
-  """Returns the index of an island and the digest of its loss."""
-  path = RunDir(workdir).work / LOSS
+def read(workdir: pathlib.Path) -> Record:
+  """Returns a run's record. One that has trained without it has an unknown stage."""
+  path = RunDir(workdir).work / _STAGES
   with contextlib.suppress(FileNotFoundError), _reading(path):
     stored = _load(path)
-    return stored['island'], stored['digest']
-  return None
+    stages = [Stage(**x) for x in stored['stages']]
+    return Record(stages, stored['began_earlier'])
+  has_trained = RunDir(workdir).syncer_tape.exists()
+  return Record([Stage('unknown')] * has_trained, has_trained)
 
 
-def streams(workdir: pathlib.Path) -> list[Stream]:
-  """Returns the streams, beginning with those at the start of their shards."""
+def write_reading(
+  workdir: pathlib.Path, stage: Stage, name: str, reading: Reading
+) -> None:
+  _save(workdir, f'{stage.name}_{name}.json', **reading._asdict())
+
+
+def _stream(stored: PyTree) -> Stream:
+  island, (samples, shuffle, mixtures, sources), key, first, *rest = stored
+  position = Position(
+    m.SampleRange(*samples),
+    shuffle,
+    tuple(m.Mixture(until, tuple(x)) for until, x in mixtures),
+    mixing.from_json(sources),
+  )
+  return Stream(island, position, key, tuple(first), *rest)
+
+
+def readings(workdir: pathlib.Path, stage: Stage) -> list[Reading]:
   found = []
-  for path in sorted(RunDir(workdir).work.glob(STREAMS.format('*'))):
+  for path in sorted(RunDir(workdir).work.glob(f'{stage.name}_*.json')):
     with _reading(path):
-      for island, where, key, first, *rest in _load(path)['streams']:
-        samples, shuffle, mixtures, sources = where
-        position = Position(
-          m.SampleRange(*samples),
-          shuffle,
-          tuple(m.Mixture(until, tuple(x)) for until, x in mixtures),
-          mixing.from_json(sources),
-        )
-        found.append(Stream(island, position, key, tuple(first), *rest))
+      stored = _load(path)
+      streams = [*map(_stream, stored['streams'])]
+      found.append(Reading(stored['loss'], streams, stored['is_whole']))
+  return found
+
+
+def streams(workdir: pathlib.Path, record: Record) -> list[Stream]:
+  """Returns those that count, beginning with the ones at the start of their shards."""
+  every = (y for x in record.with_same_data for y in readings(workdir, x))
+  found = [stream for x in every for stream in x.streams]
   return sorted(found, key=lambda x: (x.position.samples.begin, x.island))
-
-
-def forget(workdir: pathlib.Path, name: str) -> None:
-  """Deletes the files with such a name."""
-  for path in RunDir(workdir).work.glob(name):
-    deferred.delete(path)

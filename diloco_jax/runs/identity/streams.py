@@ -1,10 +1,10 @@
 """Digests the batches that the islands of one process read, and checks the first."""
 
+from collections.abc import Iterator
 import contextlib
+import itertools
 import pathlib
-import secrets
 import threading
-import time
 
 import xxhash
 
@@ -14,7 +14,6 @@ from diloco_jax.data.feed import Feed
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import first_batches
 from diloco_jax.runs.assembly import task_factory
 from diloco_jax.runs.assembly import workers
@@ -24,8 +23,6 @@ from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import work
 from diloco_jax.runs.identity.record import Stream
 from diloco_jax.tasks.base import Task
-
-_FLUSH_EVERY_S = 10.0
 
 
 def extended(stream: Stream, batch: PyTree) -> Stream:
@@ -38,30 +35,52 @@ def extended(stream: Stream, batch: PyTree) -> Stream:
   )
 
 
-class Streams:
-  """Adds to the record of a run, if it has one. Threads may share it."""
+def read(task: Task, stream: Stream, count: int) -> Iterator[Stream]:
+  """Reads a stream from its beginning, and yields it after each batch."""
+  batches = Reader(task).open(stream.position)
+  start = Stream(stream.island, stream.position, stream.key)
+  first = itertools.islice(batches, count)
+  return itertools.accumulate(first, extended, initial=start)
 
-  def __init__(self, workdir: pathlib.Path | None = None) -> None:
-    stored = workdir and record.read(workdir)
-    self._workdir = workdir if stored else None
-    self._name = record.STREAMS.format(secrets.token_hex(4))
+
+class Streams:
+  """Adds to the newest stage of a run, if it has one. Threads may share it.
+
+  A syncer merges steps that no checkpoint has, so the record is whole only once every
+  island has ended. A runtime that `rolls_back` to a checkpoint calls `save` before it.
+  """
+
+  def __init__(
+    self, workdir: pathlib.Path | None = None, *, rolls_back: bool = False
+  ) -> None:
+    stored = record.read(workdir) if workdir else record.Record([])
+    self._stage = stored.stages[-1] if stored.stages else record.Stage('')
+    self._workdir = None if self._stage.parts is None else workdir
+    self._rolls_back = rolls_back
+    self._name = record.new_name()
+    self._loss: tuple[int, str] | None = None
     self._streams: dict[object, Stream] = {}
-    self._lock = threading.Lock()
-    self._due_at = time.monotonic() + _FLUSH_EVERY_S
+    self._training = 0  # The islands that have begun and not ended.
+    self._is_due = False  # The last attempt to save has failed.
+    self._lock = threading.RLock()
     self._comparison: first_batches.Comparison | None = None
-    if not (stored and stored.began_earlier):
+    if not stored.began_earlier:
       self._comparison = first_batches.Comparison()
 
-  def add_loss(self, island: int, task: Task, batch: PyTree) -> None:
-    """Records a user's loss, given a batch's shapes, unless another island has."""
-    if self._workdir is None or work.is_built_in(task):
-      return
-    with self._lock, contextlib.suppress(OSError):
-      if not (RunDir(self._workdir).work / record.LOSS).exists():
-        digest = ''
+  def begin(self, island: int, task: Task, batch: PyTree) -> None:
+    """Records that an island trains, and a user's loss, given a batch's shapes."""
+    with self._lock:
+      self._training += 1
+      if self.is_recorded and not self._loss and not work.is_built_in(task):
+        self._loss = island, ''
         with contextlib.suppress(Exception):  # It may need concrete values.
-          digest = programs.loss(task, batch)
-        record.save(self._workdir, record.LOSS, island=island, digest=digest)
+          self._loss = island, programs.loss(task, batch)
+      self._try_to_save()
+
+  def end(self) -> None:
+    with self._lock:
+      self._training -= 1
+      self._try_to_save()
 
   def watch(
     self, feed: Feed, run: RunConfig, task: Task, stream: Stream
@@ -79,16 +98,25 @@ class Streams:
 
   def update(self, name: object, stream: Stream) -> None:
     self._streams[name] = stream
-    if time.monotonic() >= self._due_at:
-      self.flush()
+    # A resume compares the first batches, also after a kill.
+    has_first = stream.length == workers.COUNT and not self._rolls_back
+    if self._is_due or (has_first and not stream.position.samples.begin):
+      self._try_to_save()
 
-  def flush(self) -> None:
-    self._due_at = time.monotonic() + _FLUSH_EVERY_S
-    if self._workdir is not None and self._streams:
-      with self._lock, contextlib.suppress(OSError):  # The disk may be full.
-        record.save(
-          self._workdir, self._name, streams=[*self._streams.values()]
-        )
+  def _try_to_save(self) -> None:
+    self._is_due = True
+    with contextlib.suppress(OSError):  # The disk may be full.
+      self.save()
+      self._is_due = False
+
+  def save(self) -> None:
+    """Raises OSError if the record cannot be written."""
+    if self._workdir is None:
+      return
+    with self._lock:
+      is_whole = self._rolls_back or not self._training
+      reading = record.Reading(self._loss, [*self._streams.values()], is_whole)
+      record.write_reading(self._workdir, self._stage, self._name, reading)
 
   @property
   def is_recorded(self) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import contextlib
 import dataclasses
 import functools
-import itertools
+import math
 import pathlib
 
 from diloco_jax.config import user_code
@@ -22,27 +22,29 @@ from diloco_jax.runs.identity import traces
 from diloco_jax.runs.identity import work as work_lib
 from diloco_jax.runs.identity.record import Stream
 from diloco_jax.runs.identity.work import Work
-from diloco_jax.telemetry import logs
 
-NO_RECORD = 'the run was begun by an earlier release or by a separate syncer'
-DATA_VERSION = 'data_version'
+_NO_RECORD = 'an earlier release or a separate syncer has trained it'
+DATA_VERSION, CODE_VERSION = 'data_version', 'checkpoint.code_version'
+KEEP = 'checkpoint.keep_unverified'
 _OF_TASK = work_lib.INIT, work_lib.LOSS, work_lib.HELD_OUT_LOSS
 
 
 @dataclasses.dataclass
 class Verdict:
-  """The result of a comparison.
+  """The result of a comparison. Without any entry, the work is verified.
 
   Attributes:
     changed: The parts that have changed.
-    random: Those that differ each time, and for which nothing stands in.
-    omitted: Why something could not be compared.
-    data_version: The task's first one, which `adopt` adds to the record.
+    unknown: Why something could not be compared. The user may keep the run anyway.
+    undeclared: The reason for each version that the call must declare.
+    is_lacking: Whether this machine lacks something, and so cannot train either.
+    data_version: The task's first one, which is not yet in the record.
   """
 
   changed: list[str] = dataclasses.field(default_factory=list)
-  random: list[str] = dataclasses.field(default_factory=list)
-  omitted: list[str] = dataclasses.field(default_factory=list)
+  unknown: list[str] = dataclasses.field(default_factory=list)
+  undeclared: dict[str, str] = dataclasses.field(default_factory=dict)
+  is_lacking: bool = False
   data_version: str | None = None
 
   @property
@@ -51,23 +53,27 @@ class Verdict:
     return ' and '.join(filter(None, [', '.join(others), last]))
 
   @property
-  def omissions(self) -> str:
-    return '; '.join(dict.fromkeys(self.omitted))
+  def doubts(self) -> str:
+    """Why the work is not verified although no change was found, or ''."""
+    return '; '.join(dict.fromkeys([*self.undeclared.values(), *self.unknown]))
 
-  def refuse_random(self, workdir: pathlib.Path) -> None:
-    if self.random:
-      problem = Problem(
-        str(workdir),
-        f'a run that cannot be verified, because {self.random[0]} differs each time',
-        'the same batches for a lease, and the same program from every trace',
-        "seed it or set your task's data_version to keep the run, or train again in"
-        ' another folder (for a sweep, with retrain)',
-      )
-      raise UserError([problem])
-
-  def adopt(self, workdir: pathlib.Path) -> None:
-    if self.data_version is not None and (stored := record.read(workdir)):
-      record.write(workdir, stored._replace(data_version=self.data_version))
+  def refusal(self, workdir: pathlib.Path, retraining: str) -> UserError:
+    """Returns the error for a result with `doubts`, given how to train again."""
+    needed = []
+    if DATA_VERSION in self.undeclared:
+      needed.append(f"your task's {DATA_VERSION}")
+    if CODE_VERSION in self.undeclared:
+      needed.append(f'{CODE_VERSION} to a text that you change with your code')
+    if self.unknown or CODE_VERSION in self.undeclared:
+      needed.append(f'{KEEP}=True')
+    problem = Problem(
+      f'workdir={workdir}',
+      f'a result that cannot be verified, because {self.doubts}',
+      '',
+      f'if your code and data are unchanged, set {", and ".join(needed)};'
+      f' to train again, {retraining}',
+    )
+    return UserError([problem])
 
 
 def is_lacking(error: BaseException | None) -> bool:
@@ -77,19 +83,11 @@ def is_lacking(error: BaseException | None) -> bool:
   return isinstance(error, OSError | ImportError) or is_lacking(error.__cause__)
 
 
-def _read(work: Work, stream: Stream, count: int) -> Iterator[Stream]:
-  """Reads a stream again, and yields it after each batch."""
-  batches = Reader(work.task_of(stream.island)).open(stream.position)
-  start = Stream(stream.island, stream.position, stream.key)
-  first = itertools.islice(batches, count)
-  return itertools.accumulate(first, streams.extended, initial=start)
-
-
 class _Comparison:
   """Compares one run."""
 
   def __init__(
-    self, work: Work, stored: record.Record, confirmed: set[object]
+    self, work: Work, stored: record.Stage, confirmed: set[object]
   ) -> None:
     self._work, self._stored, self._confirmed = work, stored, confirmed
     run = work.run
@@ -112,7 +110,15 @@ class _Comparison:
       if not (is_missing or is_lacking(error)):
         raise
       cause = extensions.describe_error(error)
-      self.verdict.omitted.append(f'{part} cannot be read ({cause})')
+      self.verdict.unknown.append(f'{part} cannot be read ({cause})')
+      self.verdict.is_lacking = True
+
+  def needs_code_version(self, reason: str) -> None:
+    """Lets the declared version stand for code that cannot be compared."""
+    if not self._work.run.checkpoint.code_version:
+      self.verdict.undeclared.setdefault(CODE_VERSION, reason)
+    elif not self._stored.code_version:
+      self.verdict.unknown.append(f'it was trained without a {CODE_VERSION}')
 
   def _differs(
     self, part: str, then: object, now: Callable[[Work], object], key: str = ''
@@ -122,30 +128,27 @@ class _Comparison:
     with self._unless_lacking(part):
       if (found := now(work)) == then:
         return False
-      if (
-        work_lib.is_traced(part)
-        and self._stored.libraries != record.libraries()
-      ):
-        verdict.omitted.append('other libraries have traced its code')
-      elif part == work_lib.INITIAL_MODEL and not found:
-        verdict.omitted.append(f'{part} is no longer there')
-      elif found == now(work) == now(work.remade):
+      is_code = work_lib.is_traced(part)
+      if '' in (found, then):
+        verdict.unknown.append(f'{part} is missing or was not recorded')
+      elif not found == now(work) == now(work.remade):
+        if is_code:
+          self.needs_code_version(f'{part} differs each time')
+        elif self._version is None and not key:
+          verdict.undeclared[DATA_VERSION] = f'{part} differs each time'
+      elif is_code and self._stored.libraries != record.libraries():
+        verdict.unknown.append('other libraries have traced its code')
+      else:
         verdict.changed.append(part)
-      elif self._version is None and not key:
-        verdict.random.append(part)
-      elif work_lib.is_traced(part) or (
-        self._version is None and part != work_lib.DATA
-      ):
-        verdict.omitted.append(f'{part} differs each time')
     return True
 
   def _part(
     self, part: str, then: str, now: Callable[[Work], str], key: str = ''
   ) -> None:
     if traces.CALLS_PYTHON in then:
-      self.verdict.omitted.append(f'{part} calls back into Python')
+      self.needs_code_version(f'{part} calls back into Python')
     if not then and work_lib.is_traced(part):
-      self.verdict.omitted.append(f'{part} cannot be traced')
+      self.needs_code_version(f'{part} cannot be traced')
       return
     shared = self._sharing, part, then
     if shared in self._confirmed or self._differs(part, then, now, key):
@@ -161,10 +164,12 @@ class _Comparison:
     sharing = self._sharing, stream.position
 
     def first(work: Work) -> tuple[int, ...]:
-      return [*_read(work, stream, len(stream.first))][-1].first
+      task = work.task_of(stream.island)
+      return [*streams.read(task, stream, len(stream.first))][-1].first
 
     def every(work: Work) -> int:
-      digests = [x.digest for x in _read(work, stream, stream.length)]
+      task = work.task_of(stream.island)
+      digests = [x.digest for x in streams.read(task, stream, stream.length)]
       self._confirmed.update((sharing, x) for x in digests)
       return digests[-1]
 
@@ -198,7 +203,12 @@ class _Comparison:
     self._part(work_lib.LOSS, then, lambda work: work.loss(island))
 
   def parts(self, omitted: tuple[str, ...], key: str) -> None:
-    then, now = self._stored.parts, self._work.parts()
+    then, now = self._stored.parts or {}, self._work.parts()
+    versions = self._stored.code_version, self._work.run.checkpoint.code_version
+    if all(versions) and versions[0] != versions[1]:
+      self.verdict.changed.append(CODE_VERSION)
+    if user_code.CALLBACK in user_code.named(self._work.run):
+      self.needs_code_version(f'{user_code.CALLBACK} cannot be traced')
     if self._stored.data_version is not None:
       omitted += (work_lib.HELD_OUT_DATA,)
     for part in (x for x in {**then, **now} if x not in omitted):
@@ -213,9 +223,30 @@ def _digest(part: str, work: Work) -> str:
   return work.parts()[part]()
 
 
+def _gaps(
+  work: Work, workdir: pathlib.Path, stored: record.Record
+) -> Iterator[str]:
+  """Yields the reasons why some of the run's batches are not in the record."""
+  if Reader(work.task).pipeline or stored.stages[-1].data_version is not None:
+    return
+  unread = set(range(work.run.island_count))
+  for stage in stored.with_same_data:
+    found = record.readings(workdir, stage)
+    if stage.parts is None:
+      yield _NO_RECORD
+    elif not all(x.is_whole for x in found):
+      yield 'an island was killed before it had recorded its batches'
+    elif not found:
+      yield 'its batches were not recorded'
+    unread -= {stream.island for x in found for stream in x.streams}
+  if unread and work.run.launch.runtime != 'virtual':
+    yield f'the batches of island {min(unread)} were not recorded'
+
+
 def compare(
   work: Work,
   workdir: pathlib.Path,
+  step: float = math.inf,
   *,
   whole: bool = True,
   omitted: tuple[str, ...] = (),
@@ -226,47 +257,41 @@ def compare(
   Args:
     work: The run and the task that the caller has.
     workdir: The run directory.
+    step: The global step of the stored model.
     whole: Whether all batches are read again, and not only the first of each shard.
     omitted: Parts that are not compared.
     confirmed: What the other runs of this call have read. It is extended.
   """
-  if (stored := record.read(workdir)) is None:
-    return Verdict(omitted=[NO_RECORD])
+  stored = record.read(workdir).until(step)
+  if not stored.stages or (stage := stored.stages[-1]).parts is None:
+    if not work_lib.is_users(work):
+      return Verdict()
+    verdict = Verdict(unknown=[_NO_RECORD])
+    has_callback = user_code.CALLBACK in user_code.named(work.run)
+    if has_callback and not work.run.checkpoint.code_version:
+      verdict.undeclared[CODE_VERSION] = (
+        f'{user_code.CALLBACK} cannot be traced'
+      )
+    return verdict
   comparison = _Comparison(
-    work, stored, set() if confirmed is None else confirmed
+    work, stage, set() if confirmed is None else confirmed
   )
-  read = record.streams(workdir)
+  verdict, read = comparison.verdict, record.streams(workdir, stored)
   comparison.parts(omitted, read[0].key if read else '')
-  if loss := record.loss(workdir):
-    comparison.loss(*loss)
+  losses = [x.loss for x in record.readings(workdir, stage) if x.loss]
+  if losses:
+    comparison.loss(*losses[0])
+  elif not work_lib.is_built_in(work.task):
+    verdict.unknown.append(f'{work_lib.LOSS} was not recorded')
   comparison.data(read, whole=whole)
-  verdict, run = comparison.verdict, work.run
-  unread = set(range(run.island_count)) - {x.island for x in read}
-  if stored.began_earlier:
-    verdict.omitted.append(NO_RECORD)
-  elif (
-    unread
-    and run.launch.runtime != 'virtual'
-    and not Reader(work.task).pipeline
-  ):
-    verdict.omitted.append(
-      f'the batches of island {min(unread)} were not recorded'
-    )
-  if user_code.CALLBACK in user_code.named(run):
-    verdict.omitted.append(f'{user_code.CALLBACK} cannot be traced')
-  return verdict
+  verdict.unknown += _gaps(work, workdir, stored)
+  verdict.unknown = [x for x in verdict.unknown if x not in stage.waived]
+  return verdict if work_lib.is_users(work) else Verdict(verdict.changed)
 
 
-def require_same(
-  work: Work, workdir: pathlib.Path, *, is_complete: bool
-) -> Verdict:
-  """Raises UserError unless a stored run is of this work, or cannot be compared."""
-  # An unfinished run no longer needs the model that it has started from.
-  omitted = () if is_complete else (work_lib.INITIAL_MODEL,)
-  verdict = compare(work, workdir, omitted=omitted)
-  verdict.refuse_random(workdir)
+def refuse_changed(verdict: Verdict, workdir: pathlib.Path, kind: str) -> None:
+  """Raises UserError if `kind` run, such as 'a complete' one, is of other work."""
   if verdict.changed:
-    kind = 'a complete' if is_complete else 'an unfinished'
     problem = Problem(
       f'workdir={workdir}',
       f'{kind} run that differs in {verdict.changes}',
@@ -274,10 +299,3 @@ def require_same(
       f'restore them or name another folder, which may set branch_from={workdir}',
     )
     raise UserError([problem])
-  if verdict.omitted:
-    tell_of_omission(verdict.omissions)
-  return verdict
-
-
-def tell_of_omission(reason: str) -> None:
-  logs.tell('unverified', f'kept without a full comparison, because {reason}')

@@ -59,6 +59,13 @@ def is_built_in(task: Task) -> bool:
   return bool(built_in.name_of(plain)) or type(plain) is ParametersOnly
 
 
+def is_users(work: 'Work') -> bool:
+  """Returns whether a call brings any code or data of the user's."""
+  run, task = work.run, work.task
+  has_demo_data = Reader(task).is_demo and not overrides.has_sites(run)
+  return bool(user_code.named(run)) or not (is_built_in(task) and has_demo_data)
+
+
 def data_version(task: Task) -> str | None:
   version = getattr(task, 'data_version', None)
   return None if version is None else str(version)

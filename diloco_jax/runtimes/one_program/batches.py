@@ -91,10 +91,9 @@ class Batches:
           [*earlier, range(*part)] if is_divided else [range(rows)]
         )
     self._feeds: dict[int, feed.Feed] = {}
-    streams = Streams(workdir)
-    streams.add_loss(-1, task, program.trainer.batch_shapes)
+    self.streams = streams = Streams(workdir, rolls_back=True)
+    streams.begin(-1, task, program.trainer.batch_shapes)
     with contextlib.ExitStack() as opened:
-      opened.callback(streams.flush)
       for m, pieces in self._pieces.items():
         start = position.of_island(m, run.island_count)
         batches = reader.open(start, seeks=takes_turns)

@@ -303,6 +303,8 @@ class Loop:
   def _start_save(self, *, in_background: bool = True) -> None:
     self._finish_save()
     if self._saver.saved_step != self._position.step:
+      with self._hosts.failing_together():
+        self._batches.streams.save()
       self._saver.start(self.carry, self._position, in_background=in_background)
       self._saving = self._position, self._trained_state()
 
@@ -355,6 +357,7 @@ class Loop:
       self._record_saved(self._position, self._trained_state())
     with self._hosts.failing_together():
       if self._records is not None:
+        self._batches.streams.save()
         point = self._saver.point(self._position)
         self._records.export(self._position, params, reason, point)
 

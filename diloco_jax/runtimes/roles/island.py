@@ -203,10 +203,10 @@ def run_incarnation(context: Context) -> Outcome:
       stopwatch = Stopwatch(context.launched)
       prepare = _Preparation(context, stopwatch, closing).run
       parts = aside(prepare) if context.shares_core else prepare()
-    context.streams.add_loss(
+    context.streams.begin(
       context.index, context.task, parts.trainer.batch_shapes
     )
-    closing.callback(context.streams.flush)
+    closing.callback(context.streams.end)
     context.on_ready()
     _warn_of_old_sharding(context)
     _join(context, parts, stopwatch)

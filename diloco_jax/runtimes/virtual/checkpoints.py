@@ -310,7 +310,7 @@ class Checkpoints:
       syncer.stored_versions(committed), syncer.contents.digests(), strict=True
     )
     records.flush()
-    contents.streams.flush()
+    contents.streams.save()
     return groups, {
       'moment': moment._asdict(),
       'global_step': syncer.state.global_step,

@@ -90,7 +90,7 @@ class Contents:
     self._order = itertools.count(1)
     self._known_at = 0  # The recency of `last_state`.
     self.skips = skipping.SharedSkips()
-    self.streams = Streams(workdir)
+    self.streams = Streams(workdir, rolls_back=True)
     self._data_of: Callable[[int], m.DataSet | None] = lambda _: None
     self.vacant: Container[int] = ()
     self.now: Callable[[], float] = float

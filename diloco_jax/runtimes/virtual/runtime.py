@@ -114,8 +114,8 @@ class Virtual(execution_lib.Runtime):
       )
       self._resume = self._checkpoints.go_back()
       assert self._checked.opening is not None
-      is_resumed = self._resume is not None
-      self._checked.opening.write(execution.folder, is_resumed=is_resumed)
+      step = None if self._resume is None else self._resume.global_step
+      self._checked.opening.write(execution.folder, step)
 
   def train(self, execution: Execution) -> Ending:
     run, task, folder, *_ = execution
@@ -130,7 +130,7 @@ class Virtual(execution_lib.Runtime):
       keeps_islands=execution.needs_islands,
     )
     step = contents.shared.train_step
-    contents.streams.add_loss(-1, step.model.task, step.batch_shapes)
+    contents.streams.begin(-1, step.model.task, step.batch_shapes)
     calm = conditions.configured(
       planned, pooled, self._faults, contents.state_size
     )
@@ -268,8 +268,7 @@ def _train(
         if is_intact and world.syncer.state.merges:
           contents.export(world.syncer)
       raise
-    finally:
-      contents.streams.flush()
     if not world.finished:
       raise StalledError(f'the run stands still: {world.syncer.state.phase}')
+    contents.streams.save()
     return contents.export(world.syncer)

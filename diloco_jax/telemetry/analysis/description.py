@@ -100,8 +100,10 @@ def line(setting: Setting, is_the_tasks: bool = False) -> str:
     is_the_tasks: Whether the task has an inner optimizer of its own.
   """
   parts = [f'inner optimizer: {_inner(setting, is_the_tasks)}']
+  if setting('inner.lr_reason') and not parts[0].endswith("the task's"):
+    parts.append(f'learning rate: {setting("inner.lr_reason")}')
   if setting('preset') == 'data_parallel':
-    return f'{_method(setting)}; protocol: data parallelism; {parts[0]}'
+    return '; '.join([_method(setting), 'protocol: data parallelism', *parts])
   outer = _name(setting, 'outer.rule')
   if ':' not in str(setting('outer.rule')):
     rates = ('lr',) if outer == 'sgd' else ('lr', 'momentum')

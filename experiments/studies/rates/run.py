@@ -30,7 +30,7 @@ FIT = (
   (128, 2048, (0.002, 0.004, 0.008)),
   (512, 128, (0.000125, 0.00025, 0.0005)),
 )
-CHECKED = (192, 256), (384, 512)
+CHECKED = (192, 256), (384, 256)
 
 
 class Case(NamedTuple):
@@ -100,7 +100,9 @@ def runs_of(part: str) -> Iterator[tuple[Case, float]]:
 
 def main() -> None:
   parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-  parser.add_argument('parts', nargs='+', choices=('fit', 'check', 'pretrained'))
+  parser.add_argument(
+    'parts', nargs='+', choices=('fit', 'check', 'pretrained')
+  )
   parser.add_argument('--table', action='store_true', help='Trains nothing.')
   args = parser.parse_args()
   key = *Case._fields, 'lr'
