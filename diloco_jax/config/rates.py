@@ -10,6 +10,7 @@ docs/presets.md gives the rules, and experiments/studies/rates their evidence.
 """
 
 from collections.abc import Mapping
+import contextvars
 import pathlib
 from typing import NamedTuple, cast
 
@@ -25,6 +26,8 @@ from diloco_jax.scaling_rules import Rate
 REASON = 'inner.lr_reason'
 PATHS = 'inner.lr', 'inner.muon_lr'
 _TRANSFORMERS = tasks.LANGUAGE_MODEL, tasks.MASKED_LANGUAGE_MODEL
+# A task object replaces the task that the config names.
+has_own_task = contextvars.ContextVar('has_own_task', default=False)
 _DECLARED = schema.declarations(tasks.LANGUAGE_MODEL)
 
 
@@ -106,7 +109,8 @@ def _fitted(
     what = 'adapters' if flat['lora.rank'] else 'a pretrained model'
     rate = min(default, _for_fine_tuning(flat, kind))
     return rate, f'the default for fine-tuning {what}'
-  if kind is not Rate.ADAMW or flat['task'] not in _TRANSFORMERS:
+  is_transformer = flat['task'] in _TRANSFORMERS and not has_own_task.get()
+  if kind is not Rate.ADAMW or not is_transformer:
     return default, 'the default'
   width = flat['model.width']
   tokens = flat['data.batch'] * flat['data.sequence']

@@ -162,18 +162,20 @@ def _on_host(batch: PyTree) -> Iterator[PyTree]:
       yield x
 
 
-def training(task: HasBatches, lease: Lease) -> Iterator[PyTree]:
+def training(
+  task: HasBatches, lease: Lease, *, skips: bool = True
+) -> Iterator[PyTree]:
   """Returns the training batches of a lease.
 
   If the task has not read `lease.begin` by its first batch, the batches before that
-  sample are skipped.
+  sample are read and discarded, if it `skips`.
   """
   if not lease.begin:
     return _Stream(iter(task.batches('train', lease)))
   watched = WatchedLease.of(lease)
   batches = iter(task.batches('train', watched))
   if not all(hasattr(batches, x) for x in ('position', 'lane', 'lanes')):
-    return _Stream(batches, watched)
+    return _Stream(batches, watched if skips else None)
   stream = _Stream(batches)
   if not watched.is_read:
     stream.position = lease.begin

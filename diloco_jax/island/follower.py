@@ -51,7 +51,7 @@ class Follower:
     self.run_progress: m.Progress | None = None
     self.model_state: PyTree = None  # It replaces that of the inner state.
     self.given: Any = None  # inner state to begin with; None: a new one
-    self.evaluate: Callable[[PyTree, int], None] | None = None
+    self.evaluate: Callable[[PyTree, int, list[int]], None] | None = None
     self.should_stop = False
     self.stop_reason = ''  # of process 0's island
     self._extra = extra
@@ -192,6 +192,7 @@ class Follower:
     self.evaluate(
       self._put(_like(self.params, self._kept.pop(order['given']))),
       order['tokens'],
+      order['occasion'],
     )
 
   def _adopt_encoded(self, order: group.Message) -> None:

@@ -132,6 +132,11 @@ class Migrated:
     'Whether each machine of a trace has its own island index if there are enough. If'
     " not, the run's checkpoints refer to indices that later machines have reused.",
   )
+  samples_rows: bool = setting(
+    True,
+    'Whether a capped evaluation of built-in data selects rows. If not, the held-out'
+    ' losses so far are those of whole batches.',
+  )
   revision: int = setting(_VERSION_0_10, 'Part of the configuration hash.')
   preemptible: bool = setting(True, 'Part of the configuration hash.')
   adaptive_timeouts: bool = setting(True, 'Part of the configuration hash.')
@@ -139,7 +144,8 @@ class Migrated:
   @property
   def had_other_rules(self) -> bool:
     """Whether the run began under rules that give other results than today's."""
-    return self != self.of_branch()  # Only an earlier release's run keeps more.
+    # Only an earlier release's run keeps more. Its sweep keeps its sample too.
+    return dataclasses.replace(self, samples_rows=True) != self.of_branch()
 
   @property
   def unchosen_by_method(self) -> tuple[str, ...]:
@@ -180,6 +186,7 @@ def upgraded(
   retired = {_field(x): flat.pop(x) for x in RETIRED}
   if 'migrated.revision' not in flat:
     flat |= _of_retired(flat, retired)
+  flat.setdefault('migrated.samples_rows', False)
   given = flat.get('given', [])
   if 'inner.lr_reason' not in stored and isinstance(given, list):
     chosen = (k for k, x in _CONSTANTS.items() if flat.get(k, x) != x)

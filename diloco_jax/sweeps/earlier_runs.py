@@ -38,7 +38,8 @@ def _loaded(folder: pathlib.Path, content: bytes) -> RunConfig:
   return serialization.load(folder)
 
 
-def _stored(root: pathlib.Path) -> dict[str, RunConfig]:
+def stored(root: pathlib.Path) -> dict[str, RunConfig]:
+  """Returns the configuration in each folder that has a run."""
   found = {}
   for folder in sorted(root.iterdir()):
     with contextlib.suppress(UserError, OSError):
@@ -111,8 +112,7 @@ def _folders(
 
 def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
   """Returns the planned runs with the folders of those in `root`."""
-  stored = _stored(root)
-  names = _folders(planned, stored, root)
+  names = _folders(planned, stored(root), root)
   return [
     x._replace(
       folder=names.get(x.folder, x.folder),
@@ -124,11 +124,11 @@ def continued(planned: Sequence[Run], root: pathlib.Path) -> list[Run]:
 
 def warnings(runs: Sequence[Run], root: pathlib.Path) -> Iterator[str]:
   """Yields a warning if some of these runs were trained under other rules."""
-  stored = _stored(root)
+  found = stored(root)
   arms = [
     x.arm
     for x in runs
-    if x.folder in stored and stored[x.folder].migrated.had_other_rules
+    if x.folder in found and found[x.folder].migrated.had_other_rules
   ]
   if arms:
     yield (

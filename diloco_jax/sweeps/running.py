@@ -142,12 +142,13 @@ def _train(
   from diloco_jax.host import compile_cache
   from diloco_jax.host import shared_cache
   from diloco_jax.runs.assembly import jax_context
+  from diloco_jax.sweeps import comparable
   from diloco_jax.sweeps import reuse
 
   def attempt(chosen: RunConfig, *, may_fall_back: bool = False) -> None:
     with buckets.training(folder) as local:
       try:
-        _run(local, chosen, made, keeps_models)
+        _run(local, comparable.like_stored(chosen, root), made, keeps_models)
       except Exception as error:
         has_trained = summary.stored(local).get('tokens_trained')
         if may_fall_back and not (has_trained or divergence(local)):

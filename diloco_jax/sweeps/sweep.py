@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 import contextlib
 import errno
+import functools
 import os
 import pathlib
 import re
@@ -29,6 +30,7 @@ from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.lock import Lock
 from diloco_jax.sweeps import buckets
+from diloco_jax.sweeps import comparable
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
@@ -289,11 +291,21 @@ def sweep(
   seeds = [base.seed] if seeds is None else seeds
   grid, arms = design.with_method_names(grid or {}, arms or {})
   has_object = task is not None and not user_objects.is_factory(task)
-  runs = design.runs(
-    base, grid, arms, seeds, baseline=baseline, has_object=has_object
+  plan = functools.partial(
+    design.runs,
+    grid=grid,
+    arms=arms,
+    seeds=seeds,
+    baseline=baseline,
+    has_object=has_object,
   )
-  with opened(where, runs, jobs, task, results.PAGE) as root:
+  with (
+    user_objects.with_rates_for(task),
+    opened(where, runs := plan(base), jobs, task, results.PAGE) as root,
+  ):
     folder = root.parent
+    if (common := comparable.without_caps(base, runs, task, root)) is not base:
+      runs = plan(common)
     if retrain:
       _set_aside(runs, root)
     reuse = Reuse(has_reported=(folder / results.PAGE).exists())

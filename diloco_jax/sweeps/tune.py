@@ -24,8 +24,10 @@ from diloco_jax.config import task_args
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
+from diloco_jax.runs.assembly import user_objects
 from diloco_jax.sweeps import arm_search
 from diloco_jax.sweeps import buckets
+from diloco_jax.sweeps import comparable
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
@@ -284,6 +286,11 @@ def _execute(
     sweep_lib.opened(workdir, firsts, jobs, task, paper.PAGE) as root,
     running.JobProcesses() as processes,
   ):
+    if (
+      common := comparable.without_caps(base, firsts, task, root)
+    ) is not base:
+      call = call._replace(base=common)
+      own = [arm_search.Arm(str(k), x, call) for k, x in arms.items()]
     _tell_plan(own, goal, trials)
     is_open = call.each_scenario is None and len(scenarios) > 1 and not retrain
     if is_open and paper.has_kept_winners(root.parent):
@@ -380,6 +387,7 @@ def tune(
   goal = _goal(metric, maximize, target)
   call = Call(base, arms, scenarios, trials, seeds, goal, each_scenario)
   _check(call, jobs)
-  rows, text = _execute(call, where, jobs, task, retrain)
+  with user_objects.with_rates_for(task):
+    rows, text = _execute(call, where, jobs, task, retrain)
   print(text)  # noqa: T201
   return rows

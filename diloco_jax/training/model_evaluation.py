@@ -6,6 +6,9 @@ On a mesh of several devices, it must run on the training thread, between two st
 
 import collections
 from collections.abc import Callable, Iterable, Iterator, Sequence
+import contextlib
+import functools
+import itertools
 import math
 from typing import NamedTuple
 
@@ -26,23 +29,52 @@ from diloco_jax.training.placed_model import PlacedModel
 from diloco_jax.training.placed_model import with_shardings
 from diloco_jax.training.placed_model import with_task_metrics
 
-# Training batches from which the model state is estimated for an evaluation.
-STATE_BATCHES = 50
+# The most training batches from which the final model state is estimated.
+STATE_BATCHES = 800
+
+
+class Occasion(NamedTuple):
+  """When a model is evaluated. By default, that is at the planned end of its run."""
+
+  step: int | None = None
+  is_final: bool = True
+
+
+AT_END = Occasion()
+# Given a global step, it returns data shards and how many batches of each were read.
+FindLeases = Callable[[int | None], tuple[Sequence[Lease], int]]
+
+
+def _from_batch(
+  task: entry.HasBatches, lease: Lease, number: int
+) -> Iterator[PyTree]:
+  """Yields the batches from this one on, or else from the first."""
+  batches = entry.training(task, lease)
+  if (first := next(batches, None)) is None:
+    return
+  later: Iterator[PyTree] = iter(())
+  if number:
+    lease = lease._replace(begin=number * validation.rows(first))
+    with contextlib.suppress(Exception):  # Its data may end earlier.
+      found = entry.training(task, lease, skips=False)
+      later = itertools.chain([next(found)], found)
+  yield from later
+  yield first
+  yield from batches
 
 
 def _in_turn(
-  task: entry.HasBatches, leases: Sequence[Lease]
+  task: entry.HasBatches, leases: Sequence[Lease], end: int, most: int
 ) -> Iterator[tuple[int, PyTree]]:
-  """Yields the numbered batches of an estimate, for which the leases take turns.
+  """Yields up to `most` numbered batches, for which the leases take turns.
 
-  Their number does not depend on which leases can be read, so the processes of one
-  mesh run the same programs.
+  They are the last before each lease's batch `end`. Their number does not depend on
+  which leases can be read, so the processes of one mesh run the same programs.
   """
-
-  def of(lease: Lease) -> Iterator[PyTree]:
-    yield from entry.training(task, lease)
-
-  count = math.ceil(STATE_BATCHES / len(leases)) * len(leases)
+  wanted = max(running_statistics.FEW_BATCHES, min(most, end * len(leases)))
+  each = math.ceil(wanted / len(leases))
+  count = each * len(leases)
+  of = functools.partial(_from_batch, task, number=max(0, end - each))
   waiting = collections.deque(map(of, leases))
   number, errors = 0, []
   while waiting and number < count:
@@ -76,7 +108,7 @@ class ModelEvaluation:
   def __init__(
     self,
     model: PlacedModel,
-    state_leases: Callable[[], Sequence[Lease]] | None = None,
+    state_leases: FindLeases | None = None,
   ) -> None:
     """Compiles nothing yet.
 
@@ -86,7 +118,7 @@ class ModelEvaluation:
         with equal weights. By default, they are those of a single data shard.
     """
     self._model = model
-    self._state_leases = state_leases or (lambda: [Lease(0, 1, 0, -1)])
+    self._state_leases = state_leases or (lambda _: ([Lease(0, 1, 0, -1)], 0))
     self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
     self._compiled: set[tuple[object, ...]] = set()
     self._measure = self._jit_evaluation(model.batch_sharding)
@@ -187,12 +219,17 @@ class ModelEvaluation:
     params: PyTree,
     find_trained: Callable[[], PyTree],
     between: Callable[[], None] = lambda: None,
+    occasion: Occasion = AT_END,
+    find_mean: Callable[[], PyTree] = lambda: None,
   ) -> PyTree:
-    """Estimates the model state of parameters that belong to no one island.
+    """Returns the model state of parameters that belong to no one island.
 
-    Running statistics are not merged, so they come from training batches.
-    Learned state continues from an island's, if `find_trained` returns one.
-    `between` is called before each batch, and may raise to stop the estimate.
+    Args:
+      params: The parameters.
+      find_trained: Returns an island's state, from which learned state continues.
+      between: Is called before each batch, and may raise to stop.
+      occasion: Selects the training batches.
+      find_mean: Returns the mean of the islands' states, or None for that island's.
     """
     if not jax.tree.leaves(self._model.state_shapes):
       return self._model.state_shapes
@@ -206,21 +243,28 @@ class ModelEvaluation:
       return jax.block_until_ready(new)
 
     def evaluate(state: PyTree, numbered: tuple[int, PyTree]) -> float:
+      between()
       try:
         return float(self._measured(params, state, numbered[1], 0)['loss'])
       except Exception:  # Evaluation may need fields that only test data has.
         return math.nan
 
-    trained = None
-    found = find_trained()
-    if found is not None:
+    put, trained = self._model.put_state, None
+    if (found := find_trained()) is not None:
+      mean = find_mean()
       trained = running_statistics.Trained(
-        self._model.put_state(found), forward, params, evaluate
+        put(found),
+        forward,
+        params,
+        evaluate,
+        mean if mean is None else put(mean),
       )
+    most = STATE_BATCHES if occasion.is_final else 0
+    leases, end = self._state_leases(occasion.step)
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._model.init_state(),
-      _in_turn(self._model.task, self._state_leases()),
+      functools.partial(_in_turn, self._model.task, leases, end, most),
       trained,
     )
 

@@ -1,8 +1,12 @@
-"""Estimates a model's running statistics as their mean over batches.
+"""Finds the running statistics of merged parameters, for any library's layers.
 
-This is the estimate of PyTorch's `update_bn`, for any library's layers. A statistic is
-a moving average on which neither the training loss nor other state depends. Its
-momentum is measured, which gives the value of each single batch.
+A statistic is a moving average on which neither the training loss nor other state
+depends. Its momentum is measured, which gives the value of each single batch. There are
+two candidates, of which the one with the lower loss on training batches is used:
+
+* The winsorized mean of those values fits the merged weights and ignores a corrupt
+  batch, but it can miss a rare feature.
+* The islands' moving averages have seen such a feature, and also the corrupt batch.
 
 Other state is learned, such as the codebook of a VQ-VAE. The parameters were
 trained for it, so it continues from an island's trained state. So does an average that
@@ -34,6 +38,10 @@ _SHIFTS = (1024.0, 4096.0)  # Large, so that rounding hardly affects the slope.
 _TOLERANCE = 1e-6
 _SAME = 0.01  # A relative difference that rounding to bfloat16 explains.
 _SAMPLE_BATCHES = 7  # The momentum is measured on the median of these.
+FEW_BATCHES = 50  # Learned state continues for these.
+# A corrupt batch harms all ordinary batches, and a rare feature only its own.
+_MOST = 0.95
+_ENDS = 4
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
 _Step = Callable[[PyTree], PyTree]
@@ -49,6 +57,7 @@ class Trained(NamedTuple):
   params: PyTree = None  # Those whose state is estimated.
   # Returns the loss of a state on a batch in evaluation mode, or NaN.
   evaluate: Callable[[PyTree, PyTree], float] = lambda *_: math.nan
+  mean: PyTree = None  # Of the states of all islands, if it is known.
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -247,24 +256,103 @@ def _median_batch(
   return batches[int(order[(len(order) - 1) // 2])]
 
 
-def _with_mean(
-  state: PyTree, new: PyTree, momenta: Mapping[int, float], count: int
-) -> PyTree:
-  """Returns `new` with the mean of `count` batches, given that of the others."""
+def _of_batch(
+  state: PyTree, new: PyTree, momenta: Mapping[int, float]
+) -> dict[int, PyTree]:
+  """Returns the values that have moved the averages from `state` to `new`."""
   before, after = _on_host(state, momenta), _on_host(new, momenta)
-  return _replaced(new, {
-    k: before[k] + (after[k] - before[k]) / (1 - m) / count
-    for k, m in momenta.items()
-  })  # fmt: skip
+  return {
+    k: before[k] + (after[k] - before[k]) / (1 - m) for k, m in momenta.items()
+  }
+
+
+class _WinsorizedMean:
+  """A mean in which each element's two extremes count as their neighbors."""
+
+  def __init__(self) -> None:
+    self._ends: list[PyTree] = []  # The two lowest and the two highest values.
+    self._inner: PyTree = 0.0  # The sum of the others.
+    self._count = 0
+
+  def add(self, value: PyTree) -> None:
+    self._count += 1
+    self._ends = list(np.sort([*self._ends, value], axis=0))
+    if len(self._ends) > _ENDS:
+      self._inner += self._ends.pop(_ENDS // 2)
+
+  def result(self) -> PyTree:
+    if self._count < _ENDS:
+      return np.median(self._ends, axis=0)
+    return (self._inner + 2 * (self._ends[1] + self._ends[2])) / self._count
+
+
+def _estimated(
+  update: Update,
+  state: PyTree,
+  batches: Iterable[PyTree],
+  momenta: Mapping[int, float],
+) -> PyTree:
+  """Returns the state with the winsorized means, given one with usual values."""
+  means = {k: _WinsorizedMean() for k in momenta}
+  read = itertools.islice(batches, None if momenta else FEW_BATCHES)
+  for number, batch in enumerate(read):
+    if _spoils(state, new := update(state, batch)):
+      continue
+    for k, x in _of_batch(state, new, momenta).items():
+      means[k].add(x)
+    # Every batch moves the usual values, so an outlier cannot round others away.
+    if number < FEW_BATCHES:
+      state = _mixed(new, state, momenta)
+  return _replaced(state, {k: x.result() for k, x in means.items()})
+
+
+def _better(
+  evaluate: Callable[[PyTree, PyTree], float],
+  states: tuple[PyTree, PyTree],
+  batches: Iterable[PyTree],
+) -> PyTree:
+  """Returns the state that is better on most batches, or else on average.
+
+  Without a finite loss, it returns the first.
+  """
+  found = [[evaluate(state, batch) for state in states] for batch in batches]
+  losses = np.array(found).reshape(-1, 2)
+  is_finite = np.isfinite(losses)
+  losses = np.where(is_finite, losses, np.inf)[is_finite.any(axis=1)]
+  if not len(losses):
+    return states[0]
+  for own, other in (0, 1), (1, 0):
+    if np.mean(losses[:, own] < losses[:, other]) >= _MOST:
+      return states[own]
+  return states[int(losses.mean(axis=0).argmin())]
+
+
+def mean_of(states: Iterable[tuple[int, PyTree]]) -> PyTree:
+  """Returns the mean of islands' states on the host, weighted by their steps.
+
+  Leaves that cannot be statistics are those of the last one.
+  """
+  mean, total = None, 0
+  for steps, state in states:
+    total += steps
+    leaves = _precise_leaves(state)
+    own = _on_host(state, leaves)
+    before = _on_host(state if mean is None else mean, leaves)
+    flat, structure = jax.tree.flatten(state)
+    for k, x in before.items():
+      with np.errstate(invalid='ignore'):
+        flat[k] = np.asarray(x + (own[k] - x) * steps / total, flat[k].dtype)
+    mean = jax.tree.unflatten(structure, flat)
+  return mean
 
 
 def settled(
   update: Update,
   state: PyTree,
-  batches: Iterable[PyTree],
+  read: Callable[[], Iterable[PyTree]],
   trained: Trained | None = None,
 ) -> PyTree:
-  """Returns the state after `batches`, whose statistics are their mean.
+  """Returns the state for some parameters, given their training batches.
 
   Leaves that are not moving averages, such as counters, are only updated.
   Batches that would make the state NaN or infinite are left out.
@@ -272,12 +360,13 @@ def settled(
   Args:
     update: A forward pass in training mode, which returns the new state.
     state: The initial state, on devices.
-    batches: Training batches, which are read once.
-    trained: Replaces all of the initial state except for mere statistics.
+    read: Returns the batches, for the estimate and again for the comparison.
+    trained: Replaces all of the initial state except for mere statistics. Without
+      it, no island has trained yet, and there is nothing to compare.
   """
   initial = state
   unread = itertools.dropwhile(
-    lambda batch: _spoils(initial, update(initial, batch)), batches
+    lambda batch: _spoils(initial, update(initial, batch)), read()
   )
   sample = list(itertools.islice(unread, _SAMPLE_BATCHES))
   if not sample:
@@ -300,10 +389,10 @@ def settled(
     momenta = {
       k: m for k, m in _momenta(step, state).items() if k in statistics
     }
-  # The first batch replaces this start, with less rounding than the initial one.
-  state = _mixed(state, _with_mean(state, step(state), momenta, 1), momenta)
-  counts = itertools.count(1)
-  for batch in itertools.chain(sample, unread):
-    if not _spoils(state, new := update(state, batch)):
-      state = _with_mean(state, new, momenta, next(counts))
-  return state
+  state = _replaced(state, _of_batch(state, step(state), momenta))
+  state = _estimated(update, state, itertools.chain(sample, unread), momenta)
+  if trained is None or not momenta:
+    return state
+  mean = trained.state if trained.mean is None else trained.mean
+  averaged = _mixed(state, mean, momenta)
+  return _better(trained.evaluate, (averaged, state), read())

@@ -4,7 +4,7 @@ The runtimes call `train_step` with states of their own. The methods here are fo
 programs that want one object that trains, and they only delegate.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 import copy
 from typing import Any
 
@@ -12,8 +12,8 @@ import jax
 import optax
 
 from diloco_jax.algorithm.tensors import AUTO
-from diloco_jax.data.samples import Lease
 from diloco_jax.pytrees import PyTree
+from diloco_jax.training import model_evaluation
 from diloco_jax.training import sharding
 from diloco_jax.training import starting
 from diloco_jax.training import validation
@@ -35,9 +35,13 @@ class Trainer:
     metrics: Those of the last call of `step`.
     find_model_state: Returns an island's trained model state, or None. Without
       it, `state_for` uses the trainer's own.
+    find_mean: Returns the mean of the islands' model states, or None.
+    samples_rows: Whether a capped evaluation may select single rows.
   """
 
+  samples_rows = True
   find_model_state: Callable[[], PyTree] | None = None
+  find_mean: Callable[[], PyTree] | None = None
 
   def __init__(
     self,
@@ -55,7 +59,7 @@ class Trainer:
     steps_may_change: bool = False,
     branched: tuple[int, float] | Branched = (0, 0.0),
     optimizer: optax.GradientTransformation | None = None,
-    state_leases: Callable[[], Sequence[Lease]] | None = None,
+    state_leases: model_evaluation.FindLeases | None = None,
     resets_references: bool = False,
     has_loaded_state: bool = False,
     chooses_bf16: bool = False,
@@ -139,17 +143,25 @@ class Trainer:
 
   # Evaluation.
 
-  def evaluating(self, find_model_state: Callable[[], PyTree]) -> 'Trainer':
-    """Returns a trainer with the same programs, for another island's model state."""
+  def evaluating(
+    self,
+    find_model_state: Callable[[], PyTree] | None,
+    find_mean: Callable[[], PyTree] | None = None,
+  ) -> 'Trainer':
+    """Returns a trainer with the same programs, for other islands' model states."""
     other = copy.copy(self)
-    other.find_model_state = find_model_state
+    other.find_model_state, other.find_mean = find_model_state, find_mean
     return other
 
   def state_for(
-    self, params: PyTree, between: Callable[[], None] = lambda: None
+    self,
+    params: PyTree,
+    between: Callable[[], None] = lambda: None,
+    occasion: model_evaluation.Occasion = model_evaluation.AT_END,
   ) -> PyTree:
+    find_trained = self.find_model_state or (lambda: self.state.model)
     return self.evaluation.state_for(
-      params, self.find_model_state or (lambda: self.state.model), between
+      params, find_trained, between, occasion, self.find_mean or (lambda: None)
     )
 
   def evaluate(

@@ -126,7 +126,7 @@ def test_only_moving_averages_are_corrected():
 
   start = dict.fromkeys(('count', 'cumulative', 'largest', 'moving'), 0.0)
   start = jax.tree.map(jnp.float32, start)
-  found = running_statistics.settled(update, start, [1.0, 3.0] * 25)
+  found = running_statistics.settled(update, start, lambda: [1.0, 3.0] * 25)
   wanted = {'count': 50, 'cumulative': 2, 'largest': 3, 'moving': 2}
   assert jax.tree.map(float, found) == pytest.approx(wanted, rel=1e-3)
 

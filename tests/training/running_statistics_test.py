@@ -20,15 +20,20 @@ def forward(state, batch):
   return state['codes'].sum(), {'codes': 2 * sums, 'mean': mean, 'sums': sums}
 
 
+def distance(state, batch):
+  return float(abs(state['mean'] - batch).sum())
+
+
 def test_statistics_are_estimated_anew_and_learned_averages_continue():
   def settled(trained=None):
     initial = dict.fromkeys(['codes', 'mean', 'sums'], jnp.zeros(2))
     return running_statistics.settled(
-      lambda *x: forward(*x)[1], initial, [jnp.ones(2)] * 20, trained
+      lambda *x: forward(*x)[1], initial, lambda: [jnp.ones(2)] * 20, trained
     )
 
   state = dict.fromkeys(['codes', 'mean', 'sums'], jnp.full(2, 5.0))
-  found = settled(running_statistics.Trained(state, forward))
+  trained = running_statistics.Trained(state, forward, evaluate=distance)
+  found = settled(trained)
   np.testing.assert_array_equal(found['mean'], settled()['mean'])
   np.testing.assert_allclose(found['codes'], 2 * (1 + 4 * 0.99**20), rtol=1e-5)
 
@@ -44,11 +49,15 @@ def _estimate(momentum, batches, trained=1.0):
 
   initial = {'count': jnp.int32(0), 'mean': jnp.ones(2)}
   own = {'count': jnp.int32(100), 'mean': jnp.full(2, trained)}
+
+  def prefers_the_estimate(state, batch):
+    return float(state['mean'][0] == np.float32(trained))
+
   found = running_statistics.settled(
     lambda *x: step(*x)[1],
     initial,
-    (jnp.full(2, x) for x in batches),
-    running_statistics.Trained(own, step),
+    lambda: (jnp.full(2, x) for x in batches),
+    running_statistics.Trained(own, step, evaluate=prefers_the_estimate),
   )
   return float(found['mean'][0])
 
@@ -73,8 +82,10 @@ def test_a_model_may_correct_its_average_by_a_counter(is_corrected, dtype):
   found = running_statistics.settled(
     lambda *x: step(*x)[1],
     {'n': dtype(0), 'h': jnp.zeros(2)},
-    [jnp.full(2, 5.0)] * 50,
-    running_statistics.Trained(own, step, evaluate=used),
+    lambda: [jnp.full(2, 5.0)] * 50,
+    running_statistics.Trained(
+      own, step, evaluate=lambda *x: abs(used(*x) - 5)
+    ),
   )
   assert used(found) == pytest.approx(5, rel=1e-3)
 
@@ -82,11 +93,12 @@ def test_a_model_may_correct_its_average_by_a_counter(is_corrected, dtype):
 @pytest.mark.parametrize('momentum', [0.1, 0.9, 0.999])
 @pytest.mark.parametrize('scale', [1e-4, 1.0, 1e4])
 @pytest.mark.parametrize('rare', [0, 30, 49])
-def test_a_statistic_is_the_mean_of_all_batches(momentum, scale, rare):
+def test_a_statistic_is_the_winsorized_mean(momentum, scale, rare):
   values = scale * np.random.default_rng(rare).uniform(1, 2, 50)
   values[rare] *= 1000
   found = _estimate(lambda n: momentum, values, trained=55.0)
-  assert found == pytest.approx(values.mean(), rel=1e-3)
+  wanted = np.clip(values, *np.sort(values)[[1, -2]]).mean()
+  assert found == pytest.approx(wanted, rel=1e-3)
 
 
 @pytest.mark.parametrize('position', [0, 3, 49])
@@ -105,5 +117,51 @@ def test_every_island_supplies_as_many_batches(islands):
       return itertools.repeat(np.int32([lease.lane]))
 
   leases = [Lease(k, islands, 0, -1) for k in range(islands)]
-  read = [int(x[0]) for _, x in model_evaluation._in_turn(Task(), leases)]
+  found = model_evaluation._in_turn(Task(), leases, 0, 0)
+  read = [int(x[0]) for _, x in found]
   assert len(read) >= 50 and set(np.bincount(read)) == {len(read) // islands}
+
+
+class Counting:
+  """Each batch holds its number."""
+
+  def __init__(self, seeks, length=10**6):
+    self.seeks, self.length = seeks, length
+
+  def batches(self, split, lease):
+    first = lease.begin // 4 if self.seeks else 0
+    return (np.full(4, k) for k in range(first, self.length))
+
+
+@pytest.mark.parametrize(
+  ('task', 'end', 'most', 'expected'),
+  [
+    (Counting(True), 5000, 800, range(4200, 5000)),
+    (Counting(True), 5000, 0, range(4950, 5000)),
+    (Counting(True), 96, 800, range(96)),
+    (Counting(False), 5000, 800, range(800)),
+    (Counting(True, 900), 5000, 800, range(800)),
+  ],
+)
+def test_the_last_batches_are_read_if_the_task_seeks(task, end, most, expected):
+  found = model_evaluation._in_turn(task, [Lease(0, 1, 0, -1)], end, most)
+  assert [x[0] for _, x in found] == list(expected)
+
+
+@pytest.mark.parametrize(
+  ('losses', 'winner'),
+  [
+    ([(2, 1)] * 96 + [(0, 1e9)] * 4, 1),  # It is worse only on corrupt batches.
+    ([(2, 1)] * 90 + [(0, 1e9)] * 10, 0),
+    ([(1, np.nan)] * 10 + [(2, 1)] * 90, 0),
+    ([(np.nan, np.nan)] * 50 + [(2, 1)] * 50, 1),
+    ([(np.nan, np.nan)] * 50, 0),
+  ],
+)
+def test_the_better_state(losses, winner):
+  assert running_statistics._better(lambda k, x: x[k], (0, 1), losses) == winner
+
+
+def test_the_islands_mean_follows_their_steps():
+  states = [(k, {'x': np.float32([k]), 'n': np.int32(k)}) for k in (1, 3)]
+  assert running_statistics.mean_of(states) == {'x': 2.5, 'n': 3}

@@ -265,6 +265,7 @@ def make_trainer(
     has_loaded_state=bool(run.init_from) and run.migrated.loads_model_state,
     chooses_bf16=not (inner.muon_bf16 or 'inner.muon_bf16' in run.given),
   )
+  trainer.samples_rows = run.migrated.samples_rows
   placed.append(trainer.frozen_shapes)
   if (where := trainer.optimizer.collectives_in) and not run.is_one_program:
     got = (
@@ -307,7 +308,8 @@ def make_measurer(
     trainer = trainer_on(run, task, jax.local_devices()[0], workdir)
   if workdir is not None:
     _, _, shapes = trainer.carry
-    return trainer.evaluating(lambda: model_state.read_trained(workdir, shapes))
+    read = functools.partial(model_state.read_trained, workdir, shapes)
+    return trainer.evaluating(read, functools.partial(read, is_mean=True))
   return trainer
 
 

@@ -1,6 +1,7 @@
 """Turns the objects that `diloco_jax.run` is given into settings of the run."""
 
 from collections.abc import Callable, Iterator, Mapping
+import contextlib
 import copy
 import dataclasses
 import hashlib
@@ -18,6 +19,7 @@ from diloco_jax.algorithm import IslandRule
 from diloco_jax.config import conversion
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import presets
+from diloco_jax.config import rates
 from diloco_jax.config import resume
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
@@ -83,7 +85,8 @@ def resolve(
   if is_made and task is not assembly.make_task and not _names(config, task):
     objects['task'] = task
   values = {k: _register(k, x) for k, x in objects.items()}
-  run = _configured_for(runtime, config, values, workdir)
+  with with_rates_for(task):
+    run = _configured_for(runtime, config, values, workdir)
   problems = list(_replaced(_chosen(config), values, run))
   for setting, obj in objects.items():
     if extensions.is_optimizer(obj) and setting != 'metrics.callback':
@@ -100,6 +103,17 @@ def resolve(
     got = 'an optimizer for a task that has the method inner_optimizer'
     raise UserError([Problem('inner_optimizer', got, 'one of the two', '')])
   return made, run
+
+
+@contextlib.contextmanager
+def with_rates_for(task: Task | TaskFactory | None) -> Iterator[None]:
+  """Lets the default learning rates suit a task, which a config may not name."""
+  is_object = task is not None and not is_factory(task)
+  token = rates.has_own_task.set(is_object and not built_in.is_text(task))
+  try:
+    yield
+  finally:
+    rates.has_own_task.reset(token)
 
 
 def with_reader_of(run: RunConfig, task: Task) -> Task:

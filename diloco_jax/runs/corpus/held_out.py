@@ -1,8 +1,12 @@
 """Chooses a fixed sample of a task's held-out set and reads it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+import functools
 import itertools
 from typing import NamedTuple
+
+import jax
+import numpy as np
 
 from diloco_jax.data import entry
 from diloco_jax.data import options
@@ -53,14 +57,31 @@ def _all_batches(task: Task, parts: int, split: str) -> Iterator[PyTree]:
         yield piece
 
 
+def _rows(batches: Iterable[PyTree]) -> Iterator[PyTree]:
+  """Yields each row of built-in batches, except those that only pad one."""
+  for batch in batches:
+    for k, mask in enumerate(batch['mask']):
+      if mask.any():
+        yield {name: x[k] for name, x in batch.items()}
+
+
+def _batched(rows: Iterable[PyTree], size: int) -> Iterator[PyTree]:
+  """The inverse of `_rows`. The zeros that fill the last batch are masked."""
+  unread = iter(rows)
+  while some := list(itertools.islice(unread, size)):
+    padding = [jax.tree.map(np.zeros_like, some[0])] * (size - len(some))
+    yield jax.tree.map(lambda *x: np.stack(x), *some, *padding)
+
+
 class Sample(NamedTuple):
-  """The batches of a held-out set that an evaluation reads."""
+  """The batches, or with `by_rows` the rows, of a held-out set that an evaluation reads."""
 
   task: Task
   parts: int  # devices that a batch is split across
   indices: frozenset[int] | None  # None: the whole set
   tokens: int | None  # None: they were not counted
   split: str = 'test'
+  by_rows: bool = False
 
   @property
   def capped(self) -> bool:
@@ -72,32 +93,49 @@ class Sample(NamedTuple):
     batches = _all_batches(self.task, self.parts, self.split)
     if self.indices is None:
       return batches
-    wanted = self.indices
-    first = itertools.islice(batches, max(wanted) + 1)
-    return (batch for k, batch in enumerate(first) if k in wanted)
+    wanted, first = self.indices, next(batches)
+    batches = itertools.chain([first], batches)
+    units = _rows(batches) if self.by_rows else batches
+    read = itertools.islice(units, max(wanted) + 1)
+    chosen = (x for k, x in enumerate(read) if k in wanted)
+    return _batched(chosen, len(first['mask'])) if self.by_rows else chosen
 
 
 def choose(
-  task: Task, tokens_max: int, parts: int = 1, split: str = 'test'
+  task: Task,
+  tokens_max: int,
+  parts: int = 1,
+  split: str = 'test',
+  *,
+  by_rows: bool = True,
 ) -> Sample:
-  """Returns a sample of whole batches that is the same on every call.
+  """Returns a sample that is the same on every call.
+
+  It consists of rows for built-in data, and so does not depend on the batch size.
+  Other tasks' rows may be coupled, so their batches stay whole.
 
   Args:
     task: The task whose held-out set is sampled.
-    tokens_max: The most tokens in the sample, which has at least one batch.
-      0 selects the whole set.
+    tokens_max: The most tokens in the sample, which is never empty. 0 selects
+      the whole set.
     parts: Devices that a batch is split across.
     split: The held-out split.
+    by_rows: If false, built-in data is sampled in whole batches too.
   """
   if tokens_max <= 0:
     return Sample(task, parts, None, None, split)
   # Any prefix of the built-in text is a fair sample.
   # Other tasks may sort their examples, so the sample is spread over the set.
   spread = Reader(task).text is None
+  by_rows = by_rows and Reader(task).pipeline is not None
+  batches = _all_batches(task, parts, split)
+  counts = (validation.batch_tokens(task, x) for x in batches)
+  if by_rows:
+    counts = (int(x['mask'].sum()) for x in _rows(batches))
   sizes: list[int] = []
   total = 0
-  for batch in _all_batches(task, parts, split):
-    sizes.append(validation.batch_tokens(task, batch))
+  for size in counts:
+    sizes.append(size)
     total += sizes[-1]
     if total > tokens_max and len(sizes) >= (
       COUNTED_BATCHES_MAX if spread else 2
@@ -113,7 +151,7 @@ def choose(
   tokens = sum(sizes[k] for k in indices)
   while tokens > tokens_max and len(indices) > 1:
     tokens -= sizes[indices.pop()]
-  return Sample(task, parts, frozenset(indices), tokens, split)
+  return Sample(task, parts, frozenset(indices), tokens, split, by_rows)
 
 
 class Selection(NamedTuple):
@@ -165,18 +203,21 @@ def tuning_split(task: Task) -> str:
   return split if isinstance(split, str) and split != 'test' else ''
 
 
-def select(task: Task, tokens_max: int, parts: int = 1) -> Selection:
+def select(
+  task: Task, tokens_max: int, parts: int = 1, *, by_rows: bool = True
+) -> Selection:
   """Like `choose`, but gives each source an equal share of `tokens_max`."""
   task = getattr(task, 'evaluated_task', task)  # See `assembly.workers`.
   text = Reader(task).text
+  sample = functools.partial(choose, task, parts=parts, by_rows=by_rows)
   if text is None or not text.data.mixture:
-    samples = {'': choose(task, tokens_max, parts)}
+    samples = {'': sample(tokens_max)}
     if split := tuning_split(task):
-      samples[VALIDATION] = choose(task, tokens_max, parts, split)
+      samples[VALIDATION] = sample(tokens_max, split=split)
     return Selection(samples, {'': 1.0})
   splits = text.held_out_splits()
   each = max(1, tokens_max // len(splits)) if tokens_max > 0 else 0
   return Selection(
-    {name: choose(task, each, parts, split) for name, split in splits.items()},
+    {name: sample(each, split=split) for name, split in splits.items()},
     {x.name: x.weight for x in options.sources(text.data)},
   )

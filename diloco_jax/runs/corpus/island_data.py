@@ -87,19 +87,17 @@ class IslandData:
     )
     return self.reader.common_key(run.places, run.lanes, is_shared=is_shared)
 
-  def state_leases(self) -> list[Lease]:
-    """Returns the samples from which the global model's statistics come."""
+  def state_leases(self, step: int | None) -> tuple[list[Lease], int]:
+    """Returns the shards of the model's statistics, and the batches read from each."""
     run = self._run
+    step = run.steps if step is None else step
     count = run.places if run.follows_trace else run.island_count
-    if (
-      count == 1
-      or self.is_own
-      or overrides.has_sites(run)
-      or self.is_divided
-      or self._common_key
-    ):
-      return [Lease(0, 1, 0, -1)]
-    return [Lease(k, run.lanes, 0, -1) for k in range(count)]
+    if count == 1 or self.is_own or overrides.has_sites(run):
+      return [Lease(0, 1, 0, -1)], step
+    if self.is_divided or self._common_key:
+      return [Lease(0, 1, 0, -1)], run.island_count * step
+    leases = [Lease(k, run.lanes, 0, -1) for k in range(count)]
+    return leases, run.island_count * step // count
 
   @functools.cached_property
   def borrows(self) -> bool:

@@ -126,9 +126,7 @@ class Start:
       self._lost.append(f"the outer optimizer's state, which {reason}")
     self._model_state = arrays.model_state
     if not self._model_state:
-      self._model_state = described.load(
-        RunDir(self.parent_folder).island_state
-      )
+      self._model_state = model_state.trained_values(self.parent_folder)
       is_last = (
         self._saved.step == saved_states.listed(self.parent_folder)[-1].step
       )

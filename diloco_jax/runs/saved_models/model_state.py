@@ -2,7 +2,8 @@
 
 It is stored with a digest of its parameters, because a run that is resumed may
 export a newer model without evaluating it. Its estimate starts from the trained
-state of one island, of which the run keeps the newest copy.
+state of one island, of which the run keeps the newest copy. At the end of a run,
+the mean of all islands' states is stored beside that copy.
 """
 
 from collections.abc import Mapping
@@ -27,6 +28,7 @@ from diloco_jax.telemetry import logs
 SUPPLIED = (
   'model_state.npz'  # The first state, in `provenance`, for remote islands.
 )
+_MEAN = 'islands_mean/'  # The prefix of its arrays in `island_state`.
 
 
 def _entry(state: PyTree, params: PyTree, shapes: PyTree) -> dict[str, PyTree]:
@@ -74,22 +76,40 @@ def on_host(state: PyTree) -> dict[str, np.ndarray]:
   return {name: np.array(x) for name, x in sorted(named.named(state).items())}
 
 
-def save_trained(workdir: pathlib.Path, state: PyTree) -> None:
-  """Stores an island's model state, if the model has any."""
+def save_trained(
+  workdir: pathlib.Path, state: PyTree, mean: PyTree = None
+) -> None:
+  """Stores an island's model state, if the model has any, and the islands' mean."""
   values = on_host(state)
   if not values:
     return
+  if mean is not None:
+    values |= {_MEAN + name: x for name, x in on_host(mean).items()}
   try:
     described.save(RunDir(workdir).island_state, values)
   except (OSError, ValueError) as error:
     logs.tell(logs.WARNING, f"an island's model state was not stored: {error}")
 
 
-def read_trained(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
+def trained_values(
+  workdir: pathlib.Path, *, is_mean: bool = False
+) -> dict[str, np.ndarray]:
+  """Returns the arrays of either part of `save_trained`. Raises UserError."""
+  values = _read_described(RunDir(workdir).island_state) or {}
+  return {
+    name.removeprefix(_MEAN): x
+    for name, x in values.items()
+    if name.startswith(_MEAN) == is_mean
+  }
+
+
+def read_trained(
+  workdir: pathlib.Path, shapes: PyTree, *, is_mean: bool = False
+) -> PyTree:
   """Returns what `save_trained` has stored, or None."""
   for is_last in (False, True):  # The syncer may be replacing it.
     try:
-      values = _read_described(RunDir(workdir).island_state)
+      values = trained_values(workdir, is_mean=is_mean)
       return named.restored(with_keys(shapes), values) if values else None
     except (UserError, ValueError) as error:
       if is_last:
@@ -117,7 +137,7 @@ def packed_trained(workdir: pathlib.Path) -> bytes:
   """Returns what `save_trained` has stored, as the syncer sends it, or b''."""
   for _ in range(2):  # The syncer may be replacing it.
     with contextlib.suppress(UserError):
-      values = _read_described(RunDir(workdir).island_state)
+      values = trained_values(workdir)
       return _packed(values) if values else b''
   return b''
 

@@ -41,8 +41,10 @@ from diloco_jax.runtimes.roles import evaluator
 from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.training import running_statistics
 from diloco_jax.training import sharding
 from diloco_jax.training import skipping
+from diloco_jax.training.model_evaluation import Occasion
 from diloco_jax.training.profiling import Profile
 
 COMPLETE = 'steps'
@@ -300,6 +302,11 @@ class Loop:
     island = island_health.healthy(self._standings)[0]
     return self._program.trained_state(self.carry, island)
 
+  def _mean_state(self) -> PyTree:
+    return running_statistics.mean_of(
+      (1, self._program.trained_state(self.carry, k)) for k in self._standings
+    )
+
   def _start_save(self, *, in_background: bool = True) -> None:
     self._finish_save()
     if self._saver.saved_step != self._position.step:
@@ -353,10 +360,12 @@ class Loop:
         ' and the outer learning rate, which a method takes from method_args'
       )
     params = self._collected_model()
+    state, mean = self._trained_state(), self._mean_state()
     if self._saver.saved_step != self._position.step:
-      self._record_saved(self._position, self._trained_state())
+      self._record_saved(self._position, state)
     with self._hosts.failing_together():
       if self._records is not None:
+        model_state.save_trained(self._workdir, state, mean)
         self._batches.streams.save()
         point = self._saver.point(self._position)
         self._records.export(self._position, params, reason, point)
@@ -374,7 +383,11 @@ class Loop:
     try:
       with self._hosts.checking():
         state = program.trainer.evaluation.state_for(
-          params, lambda: trained, check
+          params,
+          lambda: trained,
+          check,
+          Occasion(step, final),
+          self._mean_state,
         )
         measure_on = functools.partial(
           evaluator.measure, program.trainer, program.task, params,

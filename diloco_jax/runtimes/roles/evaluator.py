@@ -41,6 +41,7 @@ from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.training import sharding
 from diloco_jax.training import validation
+from diloco_jax.training.model_evaluation import Occasion
 from diloco_jax.training.sharding import MeshOptions
 from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import base as transport
@@ -129,7 +130,8 @@ class _Meter:
 def _choose(
   trainer: Trainer, task: Task, tokens_max: int
 ) -> held_out.Selection:
-  return held_out.select(task, tokens_max, sharding.batch_parts(trainer.mesh))
+  parts = sharding.batch_parts(trainer.mesh)
+  return held_out.select(task, tokens_max, parts, by_rows=trainer.samples_rows)
 
 
 def measure(
@@ -147,8 +149,8 @@ def measure(
     trainer: The trainer of `task`, from `assembly.make_measurer`.
     task: The task whose 'test' split is read.
     params: Parameters on the trainer's mesh.
-    tokens_max: The most tokens to evaluate, rounded down to whole batches but
-      at least one batch. 0 evaluates the whole set.
+    tokens_max: The most tokens to evaluate, rounded down to whole rows or batches
+      but never to none. 0 evaluates the whole set.
     progress: Receives a line of text every `PROGRESS_EVERY_S` seconds.
     state: The model state. None estimates it from training batches.
     between: Is called between batches, and may raise to stop the evaluation.
@@ -214,10 +216,11 @@ def export_state(
   trainer: Trainer,
   params: PyTree,
   workdir: pathlib.Path,
+  step: int,
   between: Callable[[], None] = lambda: None,
 ) -> PyTree:
   """Estimates the model state of the final parameters, and stores it."""
-  state = trainer.state_for(params, between)
+  state = trainer.state_for(params, between, Occasion(step))
   model_state.save(workdir, state, params, trainer.param_shapes)
   return state
 
@@ -459,7 +462,9 @@ class Evaluation:
         raise AbandonedError
 
     try:
-      state = self._trainer.state_for(params, check)
+      state = self._trainer.state_for(
+        params, check, Occasion(step, is_final=False)
+      )
       measured = meter.evaluate(self._trainer, params, check, state)
     except AbandonedError:
       cost_s = meter.seconds_for(tokens)
@@ -484,7 +489,7 @@ class Evaluation:
   def _evaluate_finally(
     self, params: PyTree, step: int, between: Callable[[], None]
   ) -> dict[str, Any]:
-    state = export_state(self._trainer, params, self._workdir, between)
+    state = export_state(self._trainer, params, self._workdir, step, between)
     measure_on = functools.partial(
       measure,
       self._trainer,

@@ -5,7 +5,7 @@ do this, and another one when that has left. Where sites have their own data, it
 lets one island of each site.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 import contextlib
 import functools
@@ -35,6 +35,7 @@ from diloco_jax.storage import structure
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis import sites
+from diloco_jax.training.model_evaluation import Occasion
 from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import attachments
 
@@ -53,7 +54,12 @@ def _tolerated(is_alone: bool) -> Iterator[None]:
 
 
 def follow(
-  trainer: Trainer, task: Task, link: group.Link, params: PyTree, tokens: int
+  trainer: Trainer,
+  task: Task,
+  link: group.Link,
+  params: PyTree,
+  tokens: int,
+  occasion: Sequence[int],
 ) -> None:
   """Takes part in an evaluation, in any process but the first."""
 
@@ -62,7 +68,11 @@ def follow(
       raise evaluator_role.AbandonedError
 
   with _tolerated(is_alone=False):
-    evaluator_role.measure(trainer, task, params, tokens, between=between)
+    step, is_final = occasion
+    state = trainer.state_for(params, between, Occasion(step, bool(is_final)))
+    evaluator_role.measure(
+      trainer, task, params, tokens, state=state, between=between
+    )
 
 
 class Schedule:
@@ -158,8 +168,7 @@ class Schedule:
     _, _, shapes = trainer.carry
     if not (self._site and self._peers.is_alone and jax.tree.leaves(shapes)):
       return
-    _, model = self._island.global_model()
-    values = named.named(trainer.state_for(trainer.put(model), self._between))
+    values = named.named(self._state)
     state = jax.tree.unflatten(jax.tree.structure(shapes), values.values())
     arrays = map(np.array, values.values())
     self._ask(attachments.SITE_STATE, structure.to_json(state), *arrays)
@@ -199,14 +208,18 @@ class Schedule:
     if abandons:
       raise evaluator_role.AbandonedError
 
-  def _measure(self, model: PyTree, tokens: int) -> dict[str, float]:
+  def _measure(
+    self, model: PyTree, occasion: Occasion, tokens: int
+  ) -> dict[str, float]:
     trainer = self._trainer
     given = self._peers.give(
       named.named(model), named.leaves_by_name(trainer.param_shardings)
     )
-    self._peers.order(group.EVALUATE, given=given, tokens=tokens)
+    self._peers.order(
+      group.EVALUATE, given=given, tokens=tokens, occasion=list(occasion)
+    )
     params = trainer.put(model)
-    self._state = trainer.state_for(params, self._between)
+    self._state = trainer.state_for(params, self._between, occasion)
     return evaluator_role.measure(
       trainer,
       self._task,
@@ -246,7 +259,7 @@ class Schedule:
     if final and not self._site:
       model = self._exact(step, model)
     logs.remark('evaluation', f'evaluating the global model of step {step}')
-    measure = functools.partial(self._measure, model)
+    measure = functools.partial(self._measure, model, Occasion(step, final))
     if self._site:
       measured = evaluator_role.measure_site(measure, metrics, final)
       self._tell(step, measured['sample_loss'], final)

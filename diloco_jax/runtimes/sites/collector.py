@@ -166,8 +166,7 @@ class Collector(transport.Wrapper):
           peer, text, self._is_healthy(message.island)
         )
       elif kind == attachments.TRAINED_STATE:
-        if peer == self._state_choice.peer:
-          model_state.save_trained(self._workdir, _tree(text, arrays))
+        self._state_choice.receive(peer, _tree(text, arrays), self._workdir)
       elif kind == attachments.METRICS:
         answer = self._compare(
           peer, self._record(message.island, json.loads(text))

@@ -3,7 +3,8 @@
 Model state is never merged. Every island offers its own whenever an evaluation, a
 milestone or a checkpoint is due, and the syncer takes that of the first healthy
 one to offer, for as long as it stays healthy and connected. At the end of a run, it
-takes that of the healthy island with the most steps; see `island_health`.
+takes that of the healthy island with the most steps (see `island_health`), and also
+averages those of all.
 """
 
 from concurrent import futures
@@ -15,10 +16,12 @@ import time
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.hook import Island
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.storage import structure
+from diloco_jax.training import running_statistics
 from diloco_jax.transport import attachments
 
 
@@ -48,10 +51,16 @@ class Choice:
     self._final: tuple[bool, int] | None = (
       None  # Health and steps, of the best.
     )
+    self._ending: dict[
+      str, int
+    ] = {}  # The steps of those whose last state is due.
+    self._chosen: PyTree = None
+    self._mean: tuple[int, PyTree] = 0, None  # With the steps of its islands.
 
   def answer(self, peer: str, offer: str, is_healthy: bool = True) -> str:
     steps, is_final = json.loads(offer)
     if is_final and steps:
+      self._ending[peer] = steps
       if self._final is None or (is_healthy, steps) > self._final:
         self._final = is_healthy, steps
         self.peer = peer
@@ -60,7 +69,18 @@ class Choice:
         self.forget(peer)
       elif not self.peer:
         self.peer = peer
-    return attachments.SEND_VALUES if peer == self.peer else ''
+    is_wanted = peer == self.peer or peer in self._ending
+    return attachments.SEND_VALUES if is_wanted else ''
+
+  def receive(self, peer: str, state: PyTree, workdir: pathlib.Path) -> None:
+    """Stores the chosen island's state, and the mean of the final ones so far."""
+    if steps := self._ending.pop(peer, 0):
+      parts = [x for x in (self._mean, (steps, state)) if x[0]]
+      self._mean = self._mean[0] + steps, running_statistics.mean_of(parts)
+    if peer == self.peer or self._chosen is None:
+      self._chosen = state
+    if peer == self.peer or steps:
+      model_state.save_trained(workdir, self._chosen, self._mean[1])
 
   def forget(self, peer: str) -> None:
     if peer == self.peer:

@@ -1,7 +1,7 @@
 """Makes the arrays of each process of a virtual run, and deals out the devices."""
 
 import collections
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 import dataclasses
 import itertools
 import pathlib
@@ -51,6 +51,7 @@ from diloco_jax.syncer.store import Watcher
 from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
+from diloco_jax.training import running_statistics
 from diloco_jax.training import skipping
 from diloco_jax.training import starting
 from diloco_jax.training import train_step
@@ -206,7 +207,7 @@ class Contents:
         run,
         task,
         lambda: assembly.make_trainer(run, task, devices, self._workdir),
-      ).evaluating(self.trained_state)
+      ).evaluating(self.trained_state, self.mean_state)
     return self._trainers[key]
 
   def step_of(self, index: int) -> train_step.TrainStep:
@@ -314,6 +315,15 @@ class Contents:
       standings = present
     return self.trainings[island_health.healthy(standings)[0]].extra['state']
 
+  def mean_state(self, indices: Iterable[int] = ()) -> PyTree:
+    """Returns the mean model state of these islands, or of all, or else None."""
+    found = (self.trainings.get(k) for k in indices or self.trainings)
+    return running_statistics.mean_of(
+      (x.standing.steps, x.extra['state'])
+      for x in found
+      if x and x.standing.steps
+    )
+
   def export(self, syncer: SyncerHost) -> PyTree:
     """Writes the global model and what a branch needs; returns the former."""
     assert isinstance(syncer.contents, array_backend.ArraySyncer)
@@ -330,5 +340,7 @@ class Contents:
       notes |= progress.alias_notes(digests, syncer.contents.digests())
     params = store.parameters(self.shared.param_shapes)
     parameters.save(run_dir.model, params, notes)
-    model_state.save_trained(self._workdir, self.trained_state())
+    model_state.save_trained(
+      self._workdir, self.trained_state(), self.mean_state()
+    )
     return params

@@ -24,6 +24,7 @@ from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import sites
+from diloco_jax.training.model_evaluation import Occasion
 from diloco_jax.training.trainer import Trainer
 
 
@@ -76,8 +77,9 @@ class Evaluation:
     if site not in self._trainers:  # No training step is compiled for it.
       each, _ = virtual_memory.groups(run, jax.local_device_count())
       devices = jax.local_devices()[:each]
-      made = assembly.make_trainer(run, task, devices, self._workdir)
-      self._trainers[site] = made.evaluating(self._contents.trained_state)
+      self._trainers[site] = assembly.make_trainer(
+        run, task, devices, self._workdir
+      )
     return self._trainers[site]
 
   def evaluate_sites(
@@ -99,15 +101,22 @@ class Evaluation:
       key = IslandData(own, task).site_key(index)
       if key in losses:
         continue
-      trainer = self._trainer_of(key, own, task)
-      measure = functools.partial(
-        evaluator_role.measure, trainer, task, trainer.put(params)
+      trainer = self._trainer_of(key, own, task).evaluating(
+        self._contents.trained_state,
+        functools.partial(self._contents.mean_state, [index]),
       )
+      placed = trainer.put(params)
       if final and not losses and self._data.is_unused:
-        evaluator_role.export_state(trainer, trainer.put(params), self._workdir)
+        state = evaluator_role.export_state(
+          trainer, placed, self._workdir, step
+        )
+      else:
+        state = trainer.state_for(placed, occasion=Occasion(step, final))
+      measure = functools.partial(
+        evaluator_role.measure, trainer, task, placed, state=state
+      )
       found = evaluator_role.measure_site(measure, run.metrics, final)
-      if self.callback.wants_evaluations and self._data.is_unused:
-        state = trainer.state_for(trainer.put(params))
+      if self._data.is_unused:
         found = self.callback.on_evaluation(
           found, step, params, trainer.frozen, state
         )
@@ -141,9 +150,11 @@ class Evaluation:
       return {}
     placed = self._shared.put(params)
     if final and self._contents.writes_models:
-      state = evaluator_role.export_state(self._shared, placed, self._workdir)
+      state = evaluator_role.export_state(
+        self._shared, placed, self._workdir, step
+      )
     else:
-      state = self._shared.state_for(placed)
+      state = self._shared.state_for(placed, occasion=Occasion(step, final))
     metrics = self._run.metrics
     measure_on = functools.partial(
       evaluator_role.measure, self._shared, self._task, placed, state=state

@@ -46,7 +46,8 @@ def test_the_syncer_changes_to_a_healthy_island():
   assert not is_wanted('a', 20, False, False)
   assert is_wanted('b', 20, False, True)
   assert is_wanted('b', 29, True, True)
-  assert not is_wanted('a', 30, True, False)
+  assert is_wanted('a', 30, True, False)  # It counts for the mean.
+  assert choice.peer == 'b'
 
 
 @pytest.mark.slow
