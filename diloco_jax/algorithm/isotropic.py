@@ -12,8 +12,9 @@ from diloco_jax.algorithm.tensors import Tensor
 
 # Above this shorter side, the Gram matrix's eigenvectors replace the SVD.
 _EXACT_SIDE_MAX = 256
-# Singular values below these fractions of the largest one are rounding errors.
-_SVD_CUTOFF, GRAM_CUTOFF = 1e-5, 1e-3
+# Singular values below this fraction of the largest one may be rounding errors, of the
+# Gram matrix or of the parameters whose difference is merged.
+CUTOFF = 1e-3
 # An eigendecomposition of side n takes as long as this many times n³ operations.
 _EIGH_COST = 10
 BLOCK = 2048  # The columns of a wide matrix that one CPU core multiplies.
@@ -27,11 +28,11 @@ def _isotropic_matrix(x: jax.Array) -> jax.Array:
   unit = x / jnp.where(top > 0, top, 1.0)
   if len(x) <= _EXACT_SIDE_MAX:
     u, values, vt = jnp.linalg.svd(unit, full_matrices=False)
-    kept = values > _SVD_CUTOFF * values[0]
+    kept = values > CUTOFF * values[0]
     polar = jnp.matmul(u * kept[None], vt, precision=_HIGHEST)
   else:
     squares, u = jnp.linalg.eigh(jnp.matmul(unit, unit.T, precision=_HIGHEST))
-    kept = squares > GRAM_CUTOFF**2 * squares[-1]
+    kept = squares > CUTOFF**2 * squares[-1]
     scaled = u * jnp.where(kept, jax.lax.rsqrt(squares), 0.0)[None]
     whitening = jnp.matmul(scaled, u.T, precision=_HIGHEST)
     polar = jnp.matmul(whitening, unit, precision=_HIGHEST)

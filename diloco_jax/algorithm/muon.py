@@ -25,6 +25,7 @@ from diloco_jax.algorithm.whole_matrices import Tensors
 from diloco_jax.pytrees import PyTree
 
 Axes = Mapping[str, MuonDimensionNumbers | None]
+Described = Mapping[str, tensors_lib.Tensor]
 
 # These are the defaults of Optax's Newton-Schulz iteration.
 _COEFFICIENTS = 3.4445, -4.775, 2.0315
@@ -53,7 +54,7 @@ class Hardware(NamedTuple):
 hardware = jax.make_user_context(Hardware())
 
 
-def matrix_axes(params: PyTree, tensors: str = tensors_lib.AUTO) -> Axes:
+def matrix_axes(described: Described) -> Axes:
   """Returns the matrix axes of each parameter by name, or None for AdamW.
 
   A convolution kernel is one matrix from its window and input channels to its
@@ -64,7 +65,7 @@ def matrix_axes(params: PyTree, tensors: str = tensors_lib.AUTO) -> Axes:
     name: MuonDimensionNumbers(x.where('i'), x.where('o'))
     if x.role == tensors_lib.HIDDEN
     else None
-    for name, x in fragments.describe(params, tensors).items()
+    for name, x in described.items()
   }
 
 
@@ -177,18 +178,18 @@ def muon(
   )
 
 
-def with_axes(
-  make: Callable[[Axes], optax.GradientTransformation], tensors: str
+def with_description(
+  make: Callable[[Described], optax.GradientTransformation], tensors: str
 ) -> optax.GradientTransformation:
-  """Returns the optimizer that `make` builds from the `matrix_axes` of a model.
+  """Returns the optimizer that `make` builds from the description of a model.
 
-  The axes of a tensor depend on its siblings, which `optax.partition` hides.
+  That of a tensor depends on its siblings, which `optax.partition` hides.
   """
 
   def init(params: PyTree) -> PyTree:
-    return make(matrix_axes(params, tensors)).init(params)
+    return make(fragments.describe(params, tensors)).init(params)
 
   def update(grads: PyTree, state: PyTree, params: PyTree = None) -> PyTree:
-    return make(matrix_axes(grads, tensors)).update(grads, state, params)
+    return make(fragments.describe(grads, tensors)).update(grads, state, params)
 
   return optax.GradientTransformation(init, update)

@@ -67,6 +67,12 @@ def looks_like_embedding(name: str) -> bool:
   return any(mark in name.lower() for mark in EMBEDDING_MARKS)
 
 
+def is_decayed(name: str, tensor: Tensor) -> bool:
+  """Returns whether weight decay applies: to matrices other than input embeddings."""
+  is_head = 'lm_head' in name.lower() and 'embed' not in name.lower()
+  return tensor.is_matrix and (tensor.role != EMBEDDING or is_head)
+
+
 def _path(name: str, shapes: Mapping[str, Shape]) -> tuple[str, ...]:
   """Splits a name, and drops the attribute of a Flax variable or box."""
   if f'{name.removesuffix("value")}query' not in shapes:

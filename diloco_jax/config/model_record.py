@@ -32,22 +32,29 @@ class Record(NamedTuple):
     context: The longest sequence that any stage has trained on, in tokens.
     has_token_ids: Whether a stage has trained on token files without naming
       their tokenizer. Its vocabulary is then unknown until one is named.
+    has_begin: Whether its token files had the begin token of their tokenizer.
   """
 
   context: int = 0
   has_token_ids: bool = False
+  has_begin: bool = False
 
   def joined(self, other: 'Record') -> 'Record':
     return Record(
       max(self.context, other.context),
       self.has_token_ids or other.has_token_ids,
+      self.has_begin or other.has_begin,
     )
 
 
 def _stored(workdir: pathlib.Path) -> Record | None:
   try:
     fields = json.loads(RunDir(workdir).model_record.read_bytes())
-    return Record(int(fields['context']), bool(fields['has_token_ids']))
+    return Record(
+      int(fields['context']),
+      bool(fields['has_token_ids']),
+      bool(fields.get('has_begin')),
+    )
   except (OSError, ValueError, LookupError, TypeError):
     return None
 

@@ -13,6 +13,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 
 _AT_ONCE = 256
+_ROWS_MAX = 1 << 22  # A longer round repeats the order of its first epochs.
 _CLIENTS, _ROWS = 0, 1  # They separate two streams of random numbers.
 
 
@@ -48,9 +49,11 @@ class Draws:
       got = f'{usable} clients that can be drawn, which leave none for island {shard}'
       raise _refusal('clients', got, 'one for each island', 'use fewer islands')
 
-  def client(self, number: int) -> int:
+  def client(self, number: int, phase: int = 0) -> int:
     """Returns the client of a round. Shard k gets the k-th distinct one drawn."""
-    rng = np.random.default_rng([_CLIENTS, number, self._seed])
+    rng = np.random.default_rng(
+      [_CLIENTS, number, self._seed, *[phase] * bool(phase)]
+    )
     drawn: dict[int, None] = {}
     while len(drawn) <= self._shard:
       if self._weights is None:
@@ -62,10 +65,10 @@ class Draws:
       drawn |= dict.fromkeys(more.tolist())
     return list(drawn)[self._shard]
 
-  def rows(self, number: int, size: int, count: int) -> list[int]:
-    """Returns `count` rows of a round's client, in shuffled epochs of `size` rows."""
+  def rows(self, number: int, size: int, count: int) -> npt.NDArray[np.int64]:
+    """Returns the rows of a round that reads `count`, in shuffled epochs of `size`."""
     rng = np.random.default_rng([_ROWS, number, self._shard, self._seed])
     if count <= size:
-      return list(rng.choice(size, count, replace=False).tolist())
-    epochs = np.tile(np.arange(size), (-(-count // size), 1))
-    return list(rng.permuted(epochs, axis=1).ravel()[:count].tolist())
+      return rng.choice(size, count, replace=False)
+    epochs = -(-min(count, _ROWS_MAX) // size)
+    return rng.permuted(np.tile(np.arange(size), (epochs, 1)), axis=1).ravel()

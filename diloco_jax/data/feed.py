@@ -94,6 +94,11 @@ class Feed(Iterator[Any]):
   def _turn_to(self, lane: int, position: int) -> None:
     Order(0, position, lane).point(self._batches)
 
+  @property
+  def source(self) -> Iterator[PyTree]:
+    """The iterator that makes the batches."""
+    return self._batches
+
   def close(self) -> None:
     """End what was started."""
 

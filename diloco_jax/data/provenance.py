@@ -38,6 +38,7 @@ class Fingerprint(NamedTuple):
   # Without `data.tokenizer`, whether there are token files, and text as bytes.
   has_ids: bool = False
   has_bytes: bool = False
+  has_begin: bool = False  # Token files have their tokenizer's begin token.
 
   def __str__(self) -> str:
     text = f'{self.source} (fingerprint {self.digest[:12]})'

@@ -353,17 +353,20 @@ class Clients(_Collating):
     self.batch, self.lane, self.position = batch, lease.lane, lease.begin
     self._clients, self.steps, self._end = clients, steps, lease.end
     self._collate, self._is_stacked = collate, collate is stacked
-    self._visit: tuple[int, PyTree, Sequence[int]] | None = None
+    # Rounds begin this many batches after the multiples of `steps`. Each phase has its
+    # own draws, so that no round repeats the batches of one that was cut short.
+    self.phase = 0
+    self._visit: tuple[int, PyTree, np.ndarray] | None = None
 
   def __getstate__(self) -> dict[str, object]:
     return vars(self) | {
       '_visit': None
     }  # A data worker opens the client itself.
 
-  def _round(self, number: int) -> tuple[PyTree, Sequence[int]]:
+  def _round(self, number: int) -> tuple[PyTree, np.ndarray]:
     """Returns the source of a round's client, and the rows that the round reads."""
     if self._visit is None or self._visit[0] != number:
-      client = self._draws.client(number)
+      client = self._draws.client(number, self.phase)
       source = self._clients[client]
       if not isinstance(source, Sized) or not len(source):
         where = f'samples.Clients, client {client} of island {self.lane}'
@@ -376,12 +379,12 @@ class Clients(_Collating):
   def __next__(self) -> dict[str, np.ndarray]:
     if 0 <= self._end < self.position + self.batch:
       raise StopIteration
-    number, step = divmod(self.position // self.batch, self.steps)
+    taken = self.position // self.batch + -self.phase % self.steps
+    number, step = divmod(taken, self.steps)
     source, rows = self._round(number)
     positions = range(self.position, self.position + self.batch)
-    batch = self._gathered(
-      source, rows[step * self.batch :][: self.batch], positions
-    )
+    own = rows[(step * self.batch + np.arange(self.batch)) % len(rows)]
+    batch = self._gathered(source, own.tolist(), positions)
     self.position = positions.stop
     return batch
 

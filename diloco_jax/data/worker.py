@@ -17,6 +17,7 @@ import xxhash
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import pinning
 from diloco_jax.pytrees import PyTree
 
 Batch = dict[str, np.ndarray]
@@ -77,9 +78,7 @@ def _settle() -> None:
   signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the launcher's
   # The accelerator is the island's, even if a source computes with jax.
   jax.config.update('jax_platforms', 'cpu')
-  if hasattr(os, 'sched_setaffinity') and len(os.sched_getaffinity(0)) == 1:
-    # The launcher gives each island a core, which is not for sharing.
-    os.sched_setaffinity(0, range(os.cpu_count() or 1))
+  pinning.unpin()  # The launcher gives each island a core, which is not for sharing.
   threading.Thread(target=_end_with_parent, daemon=True).start()
 
 

@@ -37,7 +37,8 @@ def optimizer(
   """
   betas = scaling_rules.BETA1, scaling_rules.BETA2
 
-  def make(axes: muon.Axes) -> optax.GradientTransformation:
+  def make(described: muon.Described) -> optax.GradientTransformation:
+    axes = muon.matrix_axes(described)
     parts = {
       'hidden': muon.muon(muon_lr, momentum, weight_decay, axes),
       'decayed': optax.adamw(adam_lr, *betas, weight_decay=weight_decay),
@@ -45,4 +46,4 @@ def optimizer(
     }
     return optax.partition(parts, lambda x: common.by_tensor(_label, x, rules))
 
-  return muon.with_axes(make, rules)
+  return muon.with_description(make, rules)

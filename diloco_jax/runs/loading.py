@@ -132,6 +132,7 @@ def load(
       task.lacks_tokenizer = model_record.lacks_tokenizer(
         folder, task.data.tokenizer
       )
+      task.has_begin = model_record.read(folder).has_begin
   elif user_objects.is_factory(task):
     task = assembly.make_task(user_objects.with_factory(run, task))
   shapes = assembly.model_shapes(task, run.seed)

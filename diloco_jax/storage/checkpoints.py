@@ -290,13 +290,16 @@ class Checkpoints:
     stored = Stored(self.folder / str(number))
     for key, mine in self._owner.items():
       if stored.owner.get(key) != mine:
+        fix = 'name another folder, or move the checkpoint away'
+        if key == 'run':  # It is derived from the token.
+          fix = f"restore the run's file token if it is damaged, or {fix}"
         raise UserError(
           [
             Problem(
               f'{self.folder}/{number}',
               f'a checkpoint of {key} {stored.owner.get(key)!r}',
               f'{key} {mine!r}',
-              'name another folder, or move the checkpoint away',
+              fix,
             )
           ]
         )

@@ -33,6 +33,14 @@ class LanguageModelTask(TextTask):
   """A language model on text, by default of bytes."""
 
   lacks_tokenizer = False  # `load` sets it if the vocabulary is unknown.
+  has_begin = False  # `load` sets it to that of `model_record.Record`.
+
+  @property
+  def prefix(self) -> list[int]:
+    """The tokens that have preceded each document in training."""
+    known = tokenizer.load(self.data.tokenizer)
+    find = tokenizer.offered_prefix if self.has_begin else tokenizer.prefix
+    return find(known)
 
   def loss(
     self, params: Any, state: Any, batch: Any, key: jax.Array, train: bool
@@ -116,7 +124,7 @@ class LanguageModelTask(TextTask):
     if self.lacks_tokenizer:
       raise UserError([UNKNOWN_VOCABULARY])
     known = tokenizer.of_data(self.data)
-    start, begin = list(known.encode([prompt])[0]), tokenizer.prefix(known)
+    start, begin = list(known.encode([prompt])[0]), self.prefix
     start = start if start[: len(begin)] == begin else begin + start
     stops = [known.end] if stop_at_end and known.end is not None else []
     written = self.continue_tokens(
@@ -149,11 +157,12 @@ class LanguageModelTask(TextTask):
     # Longer windows than those of training hold positions never seen.
     window = min(context or self.data.sequence, len(buffer))
     stop = np.array([-1, *stops], np.int32)
+    known = tokenizer.of_data(self.data)
     plan = _Plan(
       window=window,
       prefill=min(window, _padded(len(start))),
       slides=end - 1 > window,
-      vocab=tokenizer.load(self.data.tokenizer).size,
+      vocab=max(known.size, (known.end or 0) + 1),
     )
     written, length = _write(
       self, plan, params, buffer, len(start), end, stop, key,

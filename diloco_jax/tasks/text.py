@@ -189,10 +189,28 @@ class TextTask:
     """Returns what is probably wrong with the prepared data."""
     return list(self._current_text_data().warnings())
 
-  def undeclared_tokens(self) -> tuple[bool, bool]:
-    """Returns whether token files, and whether text, are read without a tokenizer."""
-    data = self._current_text_data()
-    return data.lacks_tokenizer(), data.assumes_bytes()
+  def undeclared_tokens(self) -> tuple[bool, bool, bool]:
+    """Returns the last three fields of `provenance.Fingerprint`."""
+    data, has_begin = self._current_text_data(), False
+    if data.has_token_files:
+      offered = tokenizer.offered_prefix(tokenizer.load(self.data.tokenizer))
+      has_begin = bool(offered) and data.has_token(offered[0])
+    return data.lacks_tokenizer(), data.assumes_bytes(), has_begin
+
+  def check_mask(self) -> None:
+    """Raises UserError if `data.mask_documents` finds no end in the prepared data."""
+    data, end = self._current_text_data(), self._end_token()
+    if end is None or self.has_chat:
+      return
+    is_appended = end == tokenizer.of_data(self.data).end
+    if (data.has_token_files or not is_appended) and not data.has_token(end):
+      problem = Problem(
+        'data.mask_documents',
+        f'data without the end token {end}, so nothing would be masked',
+        '',
+        'set data.end_token to the id that separates your documents, or turn it off',
+      )
+      raise UserError([problem])
 
   @property
   def order_seed(self) -> int:

@@ -2,7 +2,7 @@
 
 import functools
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import optax
@@ -10,6 +10,7 @@ import optax
 from diloco_jax.algorithm import fragments
 from diloco_jax.algorithm import muon
 from diloco_jax.algorithm.tensors import AUTO
+from diloco_jax.algorithm.tensors import is_decayed
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
@@ -99,20 +100,14 @@ def schedule(
   return rate
 
 
-def decayed(params: Any) -> Any:
-  """Which tensors decay: matrices; not norms, biases, or embeddings."""
-
-  def choose(path: Any, leaf: Any) -> bool:
-    name = jax.tree_util.keystr(path, simple=True, separator='/')
-    # Those of stacked layers have two dimensions as well.
-    is_vector = name.rpartition('/')[2] in ('scale', 'bias')
-    return len(leaf.shape) >= 2 and 'embed' not in name and not is_vector
-
-  return jax.tree_util.tree_map_with_path(choose, params)
+def _decayed(described: muon.Described, params: PyTree) -> PyTree:
+  names = fragments.leaf_names(params)
+  chosen = [is_decayed(name, described[name]) for name in names]
+  return jax.tree.unflatten(jax.tree.structure(params), chosen)
 
 
 def _every_tensor(params: PyTree) -> PyTree:
-  """As a mask, this gives the optimizer's state the same layout as `decayed`."""
+  """As a mask, this gives the optimizer's state the same layout as `_decayed`."""
   return jax.tree.map(lambda _: True, params)
 
 
@@ -165,19 +160,23 @@ def inner_optimizer(
 
   The gradient is clipped by its global norm first. Weight decay is decoupled
   (Loshchilov and Hutter, 1711.05101) and by default leaves out norms, biases and
-  embeddings, see `decayed`.
+  embeddings, see `is_decayed`.
   """
   if extensions.is_path(options.optimizer):
     return _users_optimizer(options)
-  mask = _every_tensor if options.decay_all else decayed
-  steps = [
-    optax.scale_by_adam(options.beta1, options.beta2),
-    optax.add_decayed_weights(options.weight_decay, mask),
-    optax.scale(-1.0),
-  ]
-  if options.optimizer == 'muon':
-    make = functools.partial(_muon, options, optax.chain(*steps))
-    steps = [muon.with_axes(make, tensors)]
-  if options.clip > 0:
-    steps.insert(0, optax.clip_by_global_norm(options.clip))
-  return optax.chain(*steps)
+
+  def make(described: muon.Described) -> optax.GradientTransformation:
+    decayed = functools.partial(_decayed, described)
+    mask = _every_tensor if options.decay_all else decayed
+    steps = [
+      optax.scale_by_adam(options.beta1, options.beta2),
+      optax.add_decayed_weights(options.weight_decay, mask),
+      optax.scale(-1.0),
+    ]
+    if options.optimizer == 'muon':
+      steps = [_muon(options, optax.chain(*steps), muon.matrix_axes(described))]
+    if options.clip > 0:
+      steps.insert(0, optax.clip_by_global_norm(options.clip))
+    return optax.chain(*steps)
+
+  return muon.with_description(make, tensors)

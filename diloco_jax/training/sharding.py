@@ -196,7 +196,7 @@ def _indivisible(
       f'mesh.{axis}',
       str(mesh.shape[axis]),
       f'a divisor of {size}, a dimension of {name} {tuple(shape)}',
-      f'choose another mesh.{axis}, or another width of the model',
+      f'choose another mesh.{axis}, or change that dimension, such as model.width or model.vocab',
     )
     for size, axes in zip(shape, map(jax.tree.leaves, spec), strict=False)
     if size % math.prod(mesh.shape[x] for x in axes)

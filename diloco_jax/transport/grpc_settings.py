@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 import contextlib
+import ipaddress
 import os
 import pathlib
 import re
@@ -9,6 +10,8 @@ import ssl
 from typing import Any
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import rsa
 import grpc
 
 from diloco_jax.errors import Problem
@@ -93,6 +96,13 @@ def proxy_url(options: base.TransportOptions) -> str:
   return url
 
 
+def _exempts(entry: str, host: str) -> bool:
+  """Matches an entry of `no_proxy` as gRPC does: as a range, or at a dot."""
+  with contextlib.suppress(ValueError):
+    return ipaddress.ip_address(host) in ipaddress.ip_network(entry, False)
+  return host == entry or host.endswith(f'.{entry.removeprefix(".")}')
+
+
 def check_proxy(options: base.TransportOptions, address: str) -> None:
   """Raises UserError if the proxy is malformed, or gRPC would bypass it."""
   if not options.proxy:
@@ -101,7 +111,7 @@ def check_proxy(options: base.TransportOptions, address: str) -> None:
   name = 'no_grpc_proxy' if 'no_grpc_proxy' in os.environ else 'no_proxy'
   host = address.rpartition(':')[0].strip('[]').lower()
   for entry in os.environ.get(name, '').replace(' ', '').lower().split(','):
-    if entry and host.endswith(entry):
+    if entry and _exempts(entry, host):
       got, fix = f'a syncer that {name} exempts', f'remove {entry} from {name}'
       raise UserError([Problem(_PROXY, got, '', fix)])
 
@@ -125,6 +135,13 @@ def _check_plain(
 def _problem(name: str, path: str, error: OSError) -> Problem:
   reason = error.strerror or str(error)
   return Problem(f'{TLS}_{name}', path, 'a readable PEM file', reason)
+
+
+def _can_sign(certificate: bytes) -> bool:
+  key = x509.load_pem_x509_certificate(certificate).public_key()
+  if isinstance(key, ec.EllipticCurvePublicKey):
+    return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
+  return isinstance(key, rsa.RSAPublicKey)
 
 
 def _read_files(
@@ -169,6 +186,10 @@ def _read_files(
   except OSError as e:
     both = f'{options.tls_cert}, {options.tls_key}'
     problems.append(_problem('cert and its key', both, e))
+  if not problems and (cert := content['cert']) and not _can_sign(cert):
+    expected = 'a key of RSA, P-256 or P-384, which gRPC supports'
+    where = f'launch.transport.tls_cert={options.tls_cert}'
+    problems.append(Problem(where, 'another kind of key', expected, ''))
   if problems:
     raise UserError(problems)
   return content
@@ -214,6 +235,14 @@ def server_name(
   )
 
 
+def _machine_roots() -> bytes | None:
+  """Returns the machine's authorities, because gRPC prefers its bundled ones."""
+  path = ssl.get_default_verify_paths().cafile
+  if not path or 'GRPC_DEFAULT_SSL_ROOTS_FILE_PATH' in os.environ:
+    return None
+  return pathlib.Path(path).read_bytes()
+
+
 def client_credentials(
   options: base.TransportOptions, token: str, trust: base.Trust | None = None
 ) -> Any:
@@ -226,7 +255,7 @@ def client_credentials(
     return None
   if uses_token(options, trust):
     return grpc.ssl_channel_credentials(token_authority.root(token))
-  roots = (trust.certificate.encode() if trust else None) or None
+  roots = (trust.certificate.encode() if trust else None) or _machine_roots()
   if not options.mutual_tls:
     return grpc.ssl_channel_credentials(_read_files(options, ())['ca'] or roots)
   files = _read_files(options, ('cert', 'key', *(() if trust else ('ca',))))

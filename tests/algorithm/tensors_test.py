@@ -5,6 +5,7 @@ import numpy as np
 import optax
 import pytest
 
+from diloco_jax import algorithm
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.algorithm import isotropic
@@ -79,7 +80,7 @@ def test_an_override_reaches_all_three():
   params = {'w': w, 'head': w[0]}
   run, partition, *_ = assembly.layout(config_lib.resolve(config), params)
   assert not partition.stacked
-  assert muon.matrix_axes(params, run.sync.tensors)['head']
+  assert muon.matrix_axes(algorithm.describe(params, run.sync.tensors))['head']
   tx, zeros = optax.sgd(1.0), jax.tree.map(np.zeros_like, params)
   merged, _ = A.merge(
     zeros,

@@ -1,14 +1,16 @@
-"""A sweep reuses a run only for the same work, and says which it could not compare."""
+"""A sweep reuses a run only for the same work, and asks about one that it cannot verify."""
 
-import csv
 import importlib
 import pathlib
+import shutil
 import sys
 
 import pytest
 
 import diloco_jax
 from diloco_jax import main
+from diloco_jax.errors import UserError
+from diloco_jax.run_dir import RunDir
 from tests import releases
 from tests.comparisons import regression
 
@@ -41,7 +43,7 @@ class Task(regression.Task):
 """
 
 
-def sweep(folder, text=TASK, **arguments):
+def sweep(folder, text=TASK, keeps=False, **arguments):
   """Sweeps with a newly loaded task, as a new process would."""
   folder = pathlib.Path(folder)
   (folder / 'reused_task.py').write_text(text)
@@ -50,6 +52,8 @@ def sweep(folder, text=TASK, **arguments):
   config = regression.config_of(SMALL | {'task': 'reused_task:Task'})
   config.data.batch = regression.ROWS
   config.metrics.eval_every_steps = config.steps
+  if keeps:
+    config.checkpoint.keep_unverified = True
   return diloco_jax.sweep(config, folder / 'sweep', **arguments)
 
 
@@ -61,19 +65,12 @@ def folder(tmp_path, monkeypatch):
   sys.modules.pop('reused_task', None)
 
 
-def reused(workdir):
-  with (workdir / 'results.csv').open() as file:
-    return [x['reused'] for x in csv.DictReader(file)]
-
-
 @pytest.mark.integration
 def test_runs_of_other_work_are_moved_aside(folder, monkeypatch, capfd):
   workdir = folder / 'sweep'
   first = sweep(folder)
-  assert reused(workdir) == ['', '']
   assert sweep(folder, f'{TASK}# A comment.') == first
-  assert reused(workdir) == ['verified'] * 2
-  assert 'Kept' not in capfd.readouterr().out
+  assert 'runs again' not in capfd.readouterr().out
 
   monkeypatch.setenv('SHIFT', '1')
   again = sweep(folder)
@@ -81,7 +78,6 @@ def test_runs_of_other_work_are_moved_aside(folder, monkeypatch, capfd):
   assert all(
     x['eval_loss'] != y['eval_loss'] for x, y in zip(first, again, strict=True)
   )
-  assert reused(workdir) == ['', '']
   assert len(list(workdir.glob('replaced/*/summary.json'))) == 2
 
   with pytest.raises(NameError):
@@ -103,7 +99,7 @@ def test_runs_that_share_their_batches_read_them_once(tmp_path):
   grid = {'outer.lr': [0.5, 0.7, 0.9]}
   for task in Counting(), Counting():
     diloco_jax.sweep(config, tmp_path, grid=grid, task=task, baseline=False)
-  assert reused(tmp_path) == ['verified'] * 3 and 128 <= task.reads < 2 * 128
+  assert 128 <= task.reads < 2 * 128
 
 
 @pytest.mark.integration
@@ -115,8 +111,7 @@ def test_the_command_verifies_built_in_data_and_retrains(tmp_path, capfd):
   for more, finished in ([], 0), ([], 1), (['--retrain'], 0):
     assert main.main([*words, *more]) == 0
     said = ''.join(capfd.readouterr())
-    assert f'{finished} of 1 runs are finished' in said and 'Kept' not in said
-    assert reused(tmp_path) == ['verified' * finished]
+    assert f'{finished} of 1 runs are finished' in said
 
 
 def _stored_by_a_release(folder):
@@ -128,20 +123,27 @@ def _stored_by_a_release(folder):
 @pytest.mark.slow
 @pytest.mark.untimed
 @pytest.mark.parametrize('commit', ['4fe3ef9f', '8392a734'])
-def test_a_sweep_of_a_release_is_kept_and_marked(folder, capfd, commit):
+def test_a_sweep_of_a_release_is_kept_on_request(folder, capfd, commit):
   if not releases.is_in_history(commit):
     pytest.skip('this needs the git history')
   releases.call(commit, _stored_by_a_release, str(folder))
+  with pytest.raises(UserError, match=r'earlier release.*keep_unver.*retrain'):
+    sweep(folder)
   capfd.readouterr()
-  sweep(folder)
-  said = ''.join(capfd.readouterr())
-  assert (
-    '0: held-out loss' not in said and 'begun by an earlier release' in said
-  )
-  assert all(x.startswith('unverified: ') for x in reused(folder / 'sweep'))
-  sweep(folder, retrain=True)
-  sweep(folder)
-  assert reused(folder / 'sweep') == ['verified'] * 2
+  assert sweep(folder, keeps=True) == sweep(folder)
+  assert '0: held-out loss' not in ''.join(capfd.readouterr())
+  sweep(folder, TASK.replace('start=3), 0.0', 'start=3), 1.0'))
+  assert capfd.readouterr().out.count('because it differs in the data') == 2
+
+
+@pytest.mark.integration
+def test_an_unfinished_sweep_trains_an_unverifiable_run_again(folder, capfd):
+  first = sweep(folder, baseline=False)
+  shutil.rmtree(RunDir(*(folder / 'sweep/runs').iterdir()).work)
+  (folder / 'sweep/sweep.html').unlink()
+  assert sweep(folder, baseline=False)[0]['eval_loss'] == first[0]['eval_loss']
+  assert 'runs again, because an earlier release' in capfd.readouterr().out
+  assert len(list(folder.glob('sweep/replaced/*/summary.json'))) == 1
 
 
 def test_tune_follows_todays_rules_in_a_releases_folder(folder):

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 
+from diloco_jax import algorithm
 from diloco_jax.algorithm import muon
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
@@ -59,7 +60,9 @@ def test_decay_all_reaches_every_tensor_with_the_same_state(name):
 def test_muon_takes_only_the_hidden_matrices_of_the_transformer():
   options = ModelOptions(depth=1, experts=4, tie_embeddings=False)
   model = nnx.eval_shape(lambda: Transformer(options, nnx.Rngs(0)))
-  axes = muon.matrix_axes(nnx.to_pure_dict(nnx.state(model)))
+  axes = muon.matrix_axes(
+    algorithm.describe(nnx.to_pure_dict(nnx.state(model)))
+  )
   assert {'embed', 'lm_head', 'layers/0/experts/router'} < axes.keys()
   assert {k.removeprefix('layers/0/'): x for k, x in axes.items() if x} == {
     **{f'attention/{x}': ((0,), (1,)) for x in ('query', 'key', 'value')},
@@ -81,7 +84,9 @@ def test_axes_of_convolutions_stacks_and_flax_attention():
     'head/kernel': ((8, 10), None),
   }
   params = {name: np.zeros(shape) for name, (shape, _) in cases.items()}
-  assert muon.matrix_axes(params) == {k: x for k, (_, x) in cases.items()}
+  assert muon.matrix_axes(algorithm.describe(params)) == {
+    k: x for k, (_, x) in cases.items()
+  }
 
 
 def test_each_parameter_gets_its_optimizer_and_learning_rate():

@@ -238,11 +238,12 @@ def _write_tokenizer(
       'or with --tokenizer=bytes if the tokens were bytes',
     )
     return ids
-  tokenizer_export.write(data.tokenizer, out, known.end)
+  task.has_begin = model_record.read(workdir).has_begin
+  tokenizer_export.write(data.tokenizer, out, known.end, task.prefix)
   if data.chat_template:
     shutil.rmtree(out / tokenizer_lib.TEMPLATES, ignore_errors=True)
     (out / chat_template.FILE).write_text(data.chat_template, encoding='utf-8')
-  ids['bos_token_id'] = next(iter(tokenizer_lib.prefix(known)), None)
+  ids['bos_token_id'] = next(iter(task.prefix), None)
   base = architecture.text_config(provenance.base_config(kept))
   file = hub.GENERATION_CONFIG
   generation = hub.read_json(kept / file) if (kept / file).exists() else {}

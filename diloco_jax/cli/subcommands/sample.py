@@ -53,7 +53,7 @@ def sample(
   # Bytes of the command line that are not UTF-8 arrive as surrogates.
   is_text = prompt.encode(errors='replace').decode() == prompt
   if not is_text or not [
-    *tokenizer_lib.prefix(known),
+    *task.prefix,
     *known.encode([prompt])[0],
   ]:
     expected = 'UTF-8 text of at least one token'

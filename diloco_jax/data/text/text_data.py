@@ -23,6 +23,9 @@ from diloco_jax.data.text.token_cache import folders
 from diloco_jax.host.fs import locations
 from diloco_jax.migrations import whole_corpus
 
+_SEARCHED = (
+  1 << 22
+)  # The tokens of a source in which a special one is looked for.
 LOST_SHARE_MAX = 0.1  # Of the conversations, before a warning.
 
 
@@ -167,6 +170,21 @@ class TextData:
             'are rendered conversations, give their messages instead'
           )
 
+  def has_token(self, token: int) -> bool:
+    """Returns whether an id is among the first training tokens of any source."""
+    if self._is_whole:
+      return token in self._whole().train[:_SEARCHED]
+    for source in self._trained:
+      stream = self._part(source, TRAIN).stream
+      first = token_stream.Request(range(min(len(stream), _SEARCHED)))
+      if token in stream.read(first):
+        return True
+    return False
+
+  @property
+  def has_token_files(self) -> bool:
+    return any(map(_has_token_ids, self._manifests.values()))
+
   def rows(self) -> dict[str, int]:
     """Returns the training sequences in each source, by name."""
     length = self.options.sequence
@@ -183,8 +201,7 @@ class TextData:
 
   def lacks_tokenizer(self) -> bool:
     """Returns whether tokens in use come from a tokenizer that is not given."""
-    has_ids = any(map(_has_token_ids, self._manifests.values()))
-    return has_ids and not self.options.tokenizer
+    return self.has_token_files and not self.options.tokenizer
 
   def assumes_bytes(self) -> bool:
     """Returns whether text is encoded as bytes because no tokenizer is given."""

@@ -128,9 +128,12 @@ class _HuggingFace:
       end = config.get('eos_token')
       name = end.get('content') if isinstance(end, dict) else end
       self.end = known.get(name, self.end)
-      # Llama models expect the token that their post-processor prepends.
-      probe = self._model.encode('a')
-      self.begin = probe.ids[: (*probe.special_tokens_mask, 0).index(0)]
+      self.begin = self.prepended()  # Llama models expect it.
+
+  def prepended(self) -> list[int]:
+    """Returns the tokens that the post-processor puts before a text."""
+    probe = self._model.encode('a')
+    return list(probe.ids[: (*probe.special_tokens_mask, 0).index(0)])
 
   def encode(self, texts: Sequence[str]) -> list[Sequence[int]]:
     return list(self.encode_lazily(texts))
@@ -176,6 +179,13 @@ def of_data(data: options.DataOptions) -> Tokenizer:
 def prefix(tokenizer: Tokenizer) -> list[int]:
   """Returns the tokens that precede each document and each prompt."""
   return list(getattr(tokenizer, 'begin', ()))
+
+
+def offered_prefix(tokenizer: Tokenizer) -> list[int]:
+  """Like `prefix`, for token files that others have made with this tokenizer."""
+  if isinstance(tokenizer, _HuggingFace):
+    return prefix(tokenizer) or tokenizer.prepended()
+  return prefix(tokenizer)
 
 
 def arrays(

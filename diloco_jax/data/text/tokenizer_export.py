@@ -1,5 +1,6 @@
 """Writes a run's tokenizer as the files that `AutoTokenizer` loads."""
 
+from collections.abc import Sequence
 import pathlib
 import shutil
 
@@ -12,13 +13,19 @@ _CONFIG = 'tokenizer_config.json'
 _CLASS = 'tokenizer_class'
 
 
-def write(path: str, out: pathlib.Path, end: int | None = None) -> None:
+def write(
+  path: str,
+  out: pathlib.Path,
+  end: int | None = None,
+  begin: Sequence[int] = (),
+) -> None:
   """Writes the tokenizer that `data.tokenizer=path` names into a folder.
 
   Args:
     path: The value of `data.tokenizer`.
     out: The folder.
     end: The token that has ended documents, if it is not the tokenizer's own.
+    begin: The tokens that have preceded them.
 
   Raises:
     UserError: The tokenizer or its library cannot be loaded.
@@ -27,13 +34,13 @@ def write(path: str, out: pathlib.Path, end: int | None = None) -> None:
   end = known.end if end is None else end
   source = None if tokenizer.is_bytes(path) else tokenizer.locate(path)
   if source is None or not source.is_dir():
-    config = _write_file(source, out, end)
+    config = _write_file(source, out, end, begin)
   else:
     provenance.copy_files(source, out, tokenizer.FOLDER_FILES)
     if (out / _CONFIG).exists():
       config = hub.read_json(out / _CONFIG)
     else:
-      config = _write_file(tokenizer.main_file(out), out, end)
+      config = _write_file(tokenizer.main_file(out), out, end, begin)
     config = _completed(config, source, out)
     if end is not None and (end != known.end or not _has_end(config, out)):
       config['eos_token'] = tokenizer.spelled(known, [end])
@@ -75,14 +82,17 @@ def _drop_stale_end(out: pathlib.Path) -> None:
 
 
 def _write_file(
-  source: pathlib.Path | None, out: pathlib.Path, end: int | None
+  source: pathlib.Path | None,
+  out: pathlib.Path,
+  end: int | None,
+  begin: Sequence[int],
 ) -> dict[str, object]:
   """Writes a tokenizer that is one file, or bytes, and returns its settings."""
   config: dict[str, object] = {'clean_up_tokenization_spaces': False}
   if source is not None and source.suffix == '.model':
     config |= _write_sentencepiece(source, out, end)
   else:
-    config |= _write_json(source, out, end)
+    config |= _write_json(source, out, end, begin)
   return config
 
 
@@ -102,7 +112,10 @@ def _write_sentencepiece(
 
 
 def _write_json(
-  source: pathlib.Path | None, out: pathlib.Path, end: int | None
+  source: pathlib.Path | None,
+  out: pathlib.Path,
+  end: int | None,
+  begin: Sequence[int],
 ) -> dict[str, object]:
   with hub.needs_extra('export'):
     import tokenizers
@@ -116,8 +129,10 @@ def _write_json(
     made = tokenizers.Tokenizer.from_file(str(source))
     made.no_truncation()
     made.no_padding()
-    if source.parent != out:  # Training adds no tokens for a file on its own.
+    if source.parent != out and not begin:  # Training has added no tokens.
       made.post_processor = None
+  beyond = range(made.get_vocab_size(), (end or 0) + 1)
+  made.add_special_tokens([f'<|token_{k}|>' for k in beyond])
   text = made.to_str()
   (out / 'tokenizer.json').write_text(text, encoding='utf-8')
   return {

@@ -75,6 +75,18 @@ def refuse_bytes(model: model_record.Record, mine: Fingerprint) -> None:
     raise UserError([problem])
 
 
+def refuse_other_tokens(mine: Fingerprint, theirs: Fingerprint) -> None:
+  """Raises UserError if only one of an island and its run reads text as bytes."""
+  if (mine.has_bytes and theirs.has_ids) or (mine.has_ids and theirs.has_bytes):
+    problem = Problem(
+      mine.source,
+      'a run that would mix text and token files whose tokenizer is unknown',
+      '',
+      "name it in the run's data.tokenizer, or name bytes if the tokens are bytes",
+    )
+    raise UserError([problem])
+
+
 def check_vocabulary(
   run: RunConfig, workdir: pathlib.Path, mine: Fingerprint, *, is_new: bool
 ) -> None:
@@ -101,8 +113,10 @@ def check_vocabulary(
 
 
 def _note_vocabulary(workdir: pathlib.Path, mine: Fingerprint) -> None:
-  if mine.has_ids:
-    model_record.extend(workdir, model_record.Record(has_token_ids=True))
+  if mine.has_ids or mine.has_begin:
+    model_record.extend(
+      workdir, model_record.Record(0, mine.has_ids, mine.has_begin)
+    )
 
 
 def has_changed(workdir: pathlib.Path, mine: Fingerprint) -> bool:
@@ -138,6 +152,8 @@ def of_run(workdir: pathlib.Path, offered: Fingerprint) -> Fingerprint | None:
   folder = RunDir(workdir).provenance
   recorded = provenance.fingerprint(folder)
   is_runs = not offered.explicit and offered.source != DEFAULT_CORPUS
+  if offered.explicit and offered.source == DEFAULT_CORPUS:
+    return recorded  # A site has forgotten its data, and will be refused.
   if recorded is None or (recorded.explicit and is_runs):
     with contextlib.suppress(OSError):  # A full disk must not stop the run.
       provenance.record_fingerprint(folder, offered)

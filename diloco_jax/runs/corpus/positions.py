@@ -18,12 +18,14 @@ class Position(NamedTuple):
     shuffle: Selects the order of a declared data set. None is the task's own.
     mixtures: The earlier weights of the sources.
     sources: Where each source began, or nothing if all began at their first row.
+    phase: That of `samples.Clients`.
   """
 
   samples: m.SampleRange
   shuffle: int | None = None
   mixtures: tuple[m.Mixture, ...] = ()
   sources: mixing.Positions = ()
+  phase: int = 0
 
   @classmethod
   def of(cls, start: m.Start) -> 'Position':

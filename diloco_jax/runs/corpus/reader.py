@@ -177,7 +177,7 @@ class Reader:
     """
     lease = Lease(*position.samples)
     if position.shuffle is None or self.declarer is None:
-      return self._batches(self._task, lease)
+      return _in_phase(self._batches(self._task, lease), position)
     ordered = _ordered(self.declarer, position.shuffle, position)
     regroup = getattr(self._task, 'regroup', None)
 
@@ -185,7 +185,7 @@ class Reader:
       part = lease._replace(lane=shard, begin=begin)
       return regroup(ordered, part) if regroup else self._batches(ordered, part)
 
-    first = read(lease.lane, lease.begin)
+    first = _in_phase(read(lease.lane, lease.begin), position)
     if not seeks or feed.can_turn(first, lease.lanes):
       return first
     return feed.Reopened(first, read, lease.lane)
@@ -195,18 +195,25 @@ class Reader:
   ) -> tuple[Iterator[PyTree], Position]:
     """Returns the batches of an island that starts, and where they begin.
 
-    A finished run has merged a partial period. Sampled clients then skip the rest of
-    that round, so that each further period is one client's.
+    A finished run has merged a partial period. Sampled clients then begin a new
+    round, so that each further period is one client's.
     """
     position = Position.of(start)
     batches = self.open(position)
     clients = entry.sampled_clients(batches)
     if clients and (clients.steps, settings.fragments) == (settings.period, 1):
-      ahead = start.steps_missed * clients.batch - clients.position
-      clients.position += ahead % (settings.period * clients.batch)
-      samples = start.samples._replace(begin=clients.position)
-      position = position._replace(samples=samples)
+      taken = clients.position // clients.batch - start.steps_missed
+      clients.phase = taken % settings.period
+      position = position._replace(phase=clients.phase)
     return batches, position
+
+
+def _in_phase(
+  batches: Iterator[PyTree], position: Position
+) -> Iterator[PyTree]:
+  if clients := entry.sampled_clients(batches):
+    clients.phase = position.phase
+  return batches
 
 
 def _ordered(

@@ -37,6 +37,7 @@ from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus import island_data
 from diloco_jax.runs.corpus import preparation
+from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.directory import branching
 from diloco_jax.runs.directory import changes
 from diloco_jax.runs.directory import checkpoints
@@ -213,6 +214,8 @@ def check(
   is_new = starts_afresh or not RunDir(workdir).config.exists()
   if data is not None:
     data_check.check_vocabulary(run, workdir, data, is_new=is_new)
+    if is_new and (text := Reader(task).text):
+      text.check_mask()
   opening = None
   if reads_data and not report.is_done(planned.run, workdir):
     _check_first_batches(planned.run, task, workdir)

@@ -15,6 +15,7 @@ import hmac
 import json
 import pathlib
 import secrets
+import shutil
 
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import user_folders
@@ -52,8 +53,9 @@ def _seal(run_dir: RunDir) -> bytes:
   key = user_folders.state() / 'key'
   with contextlib.suppress(FileExistsError), key.open('xb') as file:
     file.write(secrets.token_bytes(32))
-  if not (secret := key.read_bytes()):
-    raise OSError(f'{key} is empty')
+  if not (secret := key.read_bytes()):  # Its creation was interrupted.
+    with disk.replacing(key) as file:
+      file.write(secret := secrets.token_bytes(32))
   status = run_dir.sealed.stat()
   sealed = f'{status.st_ino} {status.st_ctime_ns}'
   return hmac.digest(secret, sealed.encode(), 'sha256')
@@ -72,6 +74,7 @@ def seal(workdir: pathlib.Path) -> None:
   """Marks a directory as the user's own. Raises OSError if it cannot be written."""
   run_dir = RunDir(workdir)
   disk.write_atomic(run_dir.sealed, '')
+  shutil.rmtree(run_dir.cache, ignore_errors=True)  # No later start can use it.
   try:
     value = _seal(run_dir)
   except OSError:  # With a read-only home folder, the seal lasts for one start.

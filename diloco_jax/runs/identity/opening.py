@@ -12,7 +12,9 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
+from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import streams
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity import work as work_lib
 from diloco_jax.runs.identity.work import Work
@@ -68,6 +70,20 @@ class Opening:
       )
     return verification.Verdict()
 
+  def _check_rounds(self, workdir: pathlib.Path, step: int) -> None:
+    """Raises UserError if sampled clients would be drawn a second time."""
+    read = record.streams(workdir, record.read(workdir).until(step))
+    for stream in {x.island: x for x in read if x.round_size}.values():
+      batches = Reader(self._work.task_of(stream.island)).open(stream.position)
+      if (size := streams.round_size(batches)) > stream.round_size:
+        problem = Problem(
+          'samples.Clients',
+          f'rounds of {size} samples, which would repeat the clients of this run',
+          f'a batch and steps whose product is at most {stream.round_size}',
+          f'start a new run with init_from={workdir} and another seed',
+        )
+        raise UserError([problem])
+
   def note_changes(
     self, workdir: pathlib.Path, before: RunConfig, step: int, *, extends: bool
   ) -> None:
@@ -75,6 +91,7 @@ class Opening:
 
     Only a call that `extends` a complete run takes the time to read all batches.
     """
+    self._check_rounds(workdir, step)
     verdict = self._changes(workdir, before, step, whole=extends)
     if verdict.changed:
       logs.tell(

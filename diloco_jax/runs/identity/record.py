@@ -88,6 +88,7 @@ class Stream(NamedTuple):
     first: The digest of each of the first batches.
     length: The number of batches in `digest`.
     digest: That of all these batches.
+    round_size: The samples in a round of `samples.Clients`, or 0 for other data.
   """
 
   island: int
@@ -96,6 +97,7 @@ class Stream(NamedTuple):
   first: tuple[int, ...] = ()
   length: int = 0
   digest: int = 0
+  round_size: int = 0
 
 
 class Reading(NamedTuple):
@@ -173,12 +175,15 @@ def write_reading(
 
 
 def _stream(stored: PyTree) -> Stream:
-  island, (samples, shuffle, mixtures, sources), key, first, *rest = stored
+  island, (samples, shuffle, mixtures, sources, phase), key, first, *rest = (
+    stored
+  )
   position = Position(
     m.SampleRange(*samples),
     shuffle,
     tuple(m.Mixture(until, tuple(x)) for until, x in mixtures),
     mixing.from_json(sources),
+    phase,
   )
   return Stream(island, position, key, tuple(first), *rest)
 

@@ -10,6 +10,7 @@ import xxhash
 
 from diloco_jax.config import reporting
 from diloco_jax.config.schema import RunConfig
+from diloco_jax.data import entry
 from diloco_jax.data.feed import Feed
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
@@ -33,6 +34,11 @@ def extended(stream: Stream, batch: PyTree) -> Stream:
     length=stream.length + 1,
     digest=xxhash.xxh3_64_intdigest(own.to_bytes(8), stream.digest),
   )
+
+
+def round_size(batches: Iterator[PyTree]) -> int:
+  clients = entry.sampled_clients(batches)
+  return clients.steps * clients.batch if clients else 0
 
 
 def read(task: Task, stream: Stream, count: int) -> Iterator[Stream]:
@@ -87,6 +93,7 @@ class Streams:
   ) -> None:
     """Follows an island's feed from the beginning of an empty stream."""
     if Reader(task).pipeline is None:
+      stream = stream._replace(round_size=round_size(feed.source))
       feed.watcher = _Watcher(self, run, task, stream)
 
   def compare(self, stream: Stream) -> None:

@@ -29,6 +29,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.host import collector
 from diloco_jax.host import heartbeat
 from diloco_jax.host import own_flags
+from diloco_jax.host import pinning
 from diloco_jax.host.fs import disk
 from diloco_jax.host.priority import aside
 from diloco_jax.host.priority import give_way
@@ -440,8 +441,8 @@ def main() -> int:
 
     points = [crashing.parse(x) for x in args.crash.split(',')]
     crashing.arm(points, RunDir(args.workdir).runtime)
-  if args.core >= 0 and hasattr(os, 'sched_setaffinity'):
-    os.sched_setaffinity(0, {args.core})
+  if args.core >= 0:
+    pinning.pin(args.core)
   try:
     with process.ending_at_once():
       provenance.fall_back_on(RunDir(args.workdir).provenance)

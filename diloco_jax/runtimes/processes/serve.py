@@ -230,6 +230,11 @@ def _invite(run: RunConfig, workdir: pathlib.Path, address: str) -> None:
     how = f'diloco_jax.connect({reachable!r}, params, token={token})'
     if not run.launch.transport.tls:
       how += ', with a config= that has launch.transport.tls=False'
+  if not run.launch.transport.tls:
+    how += (
+      '\nor, behind a proxy that ends TLS, with launch.transport.tls_ca in place of'
+      ' that setting'
+    )
   logs.tell(
     'listening',
     f'syncer at {address}; islands join it by\n  {how}',

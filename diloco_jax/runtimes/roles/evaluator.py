@@ -71,6 +71,10 @@ def as_measured(run: RunConfig) -> RunConfig:
   )
 
 
+class _NoDataError(UserError):
+  """The task has declared that it has no held-out data."""
+
+
 class _Meter:
   """Counts the tokens that are evaluated and estimates the time for all."""
 
@@ -102,7 +106,7 @@ class _Meter:
         'a batch to measure',
         '',
       )
-      raise UserError([problem])
+      raise _NoDataError([problem])
     return self._sample.combine(measured)
 
   def _batches(
@@ -268,6 +272,8 @@ def _say(text: str) -> None:
 
 
 def warn_of_failure(error: BaseException) -> None:
+  if isinstance(error, _NoDataError):
+    return
   cause = str(error) if isinstance(error, UserError) else repr(error)
   logs.tell(logs.WARNING, f'the evaluation failed: {cause}')
 

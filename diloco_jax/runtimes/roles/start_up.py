@@ -68,13 +68,18 @@ def prepare_data(
     raise UserError(
       [Problem('data.path', 'nothing, in a run with data.epochs', '', fix)]
     )
-  mine = mine._replace(explicit=run.names_own_data)
-  theirs = recorded(mine)
   is_demo = mine.source == data_check.DEFAULT_CORPUS
-  if is_demo and theirs and theirs.source != mine.source and is_invited:
+  # An invited island cannot make that text the run's data by joining first.
+  theirs = recorded(
+    mine._replace(explicit=run.names_own_data or (is_demo and is_invited))
+  )
+  mine = mine._replace(explicit=run.names_own_data)
+  if is_demo and is_invited and not (theirs and theirs.source == mine.source):
     got = 'nothing, so this island would train on demonstration text'
     fix = "pass --config.data.path with this island's data"
     raise UserError([Problem('data.path', got, '', fix)])
+  if theirs and theirs.digest != mine.digest:
+    data_check.refuse_other_tokens(mine, theirs)
   data_check.compare(who, mine, theirs)
   if theirs is None:  # It is the first, so nobody is known to have its files.
     return mine.explicit

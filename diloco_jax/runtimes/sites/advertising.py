@@ -132,6 +132,14 @@ def encrypted(run: RunConfig, workdir: pathlib.Path, address: str) -> RunConfig:
   host, _, port = address.rpartition(':')
   if not run.launch.transport.tls_cert:
     if not (run_dir.certificate.exists() and run_dir.private_key.exists()):
+      if run_dir.participants.exists() and run_dir.advertised.exists():
+        problem = Problem(
+          f'{run_dir.private_key}, {run_dir.certificate.name}',
+          'a missing file, without which no invitation can verify the syncer',
+          'the key and the certificate',
+          f'restore it, or delete {run_dir.advertised} and invite everyone again',
+        )
+        raise UserError([problem])
       _make_certificate(run_dir, host.strip('[]'))
     run = _with_certificate(run, run_dir)
     serialization.save(run, workdir, serialization.load_changes(workdir))

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import types
 
 import jax
 from jax.experimental import pallas
@@ -20,6 +21,7 @@ from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runs.identity import keeping
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.opening import Opening
@@ -144,8 +146,8 @@ def resolved(task, **objects):
 
 
 def write(folder, run, task):
-  Opening(Work(run, task)).write(folder, is_resumed=False)
-  Streams(folder).add_loss(-1, task, BATCH)
+  Opening(Work(run, task)).write(folder, None)
+  Streams(folder, rolls_back=True).begin(-1, task, BATCH)
 
 
 def edited(folder, before, after):
@@ -299,18 +301,17 @@ def test_exactly_the_edited_parts_are_found(tmp_path, case):
 
 def test_other_libraries_may_trace_another_program(tmp_path):
   assert edited(tmp_path, typed_key(0), typed_key(1)) == LOSS
-  record.write(tmp_path, record.read(tmp_path)._replace(libraries='older'))
+  (stage,) = record.read(tmp_path).stages
+  record.write(tmp_path, record.Record([stage._replace(libraries='older')]))
   verdict = verification.compare(Work(*typed_key(1)()), tmp_path)
-  assert not verdict.changed and 'other libraries' in verdict.omissions
+  assert not verdict.changed and 'other libraries' in verdict.doubts
 
 
 def test_a_random_trace_is_refused(tmp_path):
   made = with_term(lambda x: random.random())
   write(tmp_path, *made())
-  with pytest.raises(
-    UserError, match=r'differs each time.*data_version.*retrain'
-  ):
-    verification.require_same(Work(*made()), tmp_path, is_complete=True)
+  with pytest.raises(UserError, match=r'differs each time.*code_version'):
+    keeping.require_same(Work(*made()), tmp_path, 16)
 
 
 class Labelled(regression.Task):
@@ -396,9 +397,7 @@ def test_a_first_data_version_adopts_only_what_has_not_changed(tmp_path):
   with pytest.raises(UserError, match='differs in the data'):
     complete(Labelled((1, 13), version=1), tmp_path / 'seeded')
   complete(Shuffled(), tmp_path / 'random')
-  with pytest.raises(
-    UserError, match=r'differs each time.*data_version.*retrain'
-  ):
+  with pytest.raises(UserError, match=r'differs each time.*data_version'):
     complete(Shuffled(), tmp_path / 'random')
   complete(Shuffled(version=1), tmp_path / 'random')
   with pytest.raises(UserError, match='differs in data_version'):
@@ -427,7 +426,7 @@ def test_a_data_version_does_not_vouch_for_the_code(tmp_path):
 
   write(tmp_path, *versioned(init=noisy))
   verdict = verification.compare(Work(*versioned(init=noisy)), tmp_path)
-  assert verdict.omissions.startswith("the task's init differs each time")
+  assert verdict.doubts.startswith("the task's init differs each time")
   write(tmp_path, *versioned())
   counted = versioned(batch_tokens=lambda *_: 1)
   assert verification.compare(Work(*counted), tmp_path).changed
@@ -448,12 +447,69 @@ def test_a_generator_that_all_islands_share_is_random(tmp_path):
     complete(Sharing, tmp_path, **{'data.batch': 8})
 
 
-def test_a_run_whose_data_is_missing_is_kept_and_marked(tmp_path, capsys):
+KEEP = {'checkpoint.keep_unverified': True}
+
+
+def test_a_run_whose_data_is_missing_is_kept_only_on_request(tmp_path):
   first = complete(Labelled(), tmp_path)
   task = Labelled()
   task.batches = lambda split, lease: (tmp_path / 'missing').read_bytes()
-  regression.assert_same(complete(task, tmp_path).params, first.params)
-  assert 'the data cannot be read (FileNotFound' in ''.join(capsys.readouterr())
+  with pytest.raises(UserError, match=r'cannot be read .FileNot.*keep_unver'):
+    complete(task, tmp_path)
+  for answer in KEEP, {}:
+    again = complete(task, tmp_path, **answer)
+    regression.assert_same(again.params, first.params)
+  complete(Labelled(), tmp_path)
+  with pytest.raises(UserError, match='differs in the data'):
+    complete(Labelled((1, 13)), tmp_path)
+
+
+@RUNTIMES
+def test_keeping_a_run_without_a_record_notices_later_edits(runtime, tmp_path):
+  complete(Labelled(), tmp_path, runtime)
+  shutil.rmtree(RunDir(tmp_path).work)
+  files = sorted(tmp_path.rglob('*'))
+  with pytest.raises(UserError, match=r'earlier release.*keep_unverified'):
+    complete(Labelled(), tmp_path, runtime)
+  assert sorted(tmp_path.rglob('*')) == files
+  for answer in KEEP, {}:
+    complete(Labelled(), tmp_path, runtime, **answer)
+  with pytest.raises(UserError, match='differs in the data'):
+    complete(Labelled((1, 13)), tmp_path, runtime, **KEEP)
+
+
+def test_a_code_version_stands_for_a_callback_but_not_for_the_data(tmp_path):
+  def call(task, version='', **settings):
+    settings |= SMALL | {'checkpoint.code_version': version}
+    callback = types.SimpleNamespace(on_evaluation=lambda *_: None)
+    config = regression.config_of(settings | {'preset': 'diloco'})
+    diloco_jax.run(task, config, 'one_program', tmp_path, callback=callback)
+
+  call(Labelled())
+  for version, answer in ('', {}), ('', KEEP), ('1', {}):
+    with pytest.raises(UserError, match=r'cannot be verified.*code_version'):
+      call(Labelled(), version, **answer)
+  call(Labelled(), '1', **KEEP)
+  call(Labelled(), '1')
+  for task, version, cause in (
+    (Labelled(), '2', 'checkpoint.code_version'),
+    (Labelled((1, 13)), '1', 'the data'),
+  ):
+    with pytest.raises(UserError, match=f'differs in {cause}'):
+      call(task, version, **KEEP)
+
+
+@RUNTIMES
+def test_an_extension_belongs_to_the_corrected_data(runtime, tmp_path):
+  complete(Labelled((1, 13)), tmp_path, runtime)
+  for _ in range(2):
+    complete(Labelled(), tmp_path, runtime, steps=24)
+
+
+def test_an_extension_with_the_same_code_names_no_change(tmp_path, capsys):
+  for steps in 16, 24:
+    complete(Labelled(), tmp_path, steps=steps, method='fedavg')
+  assert 'resumes with a change' not in ''.join(capsys.readouterr())
 
 
 def test_a_factory_may_change_the_options_of_a_built_in_task(tmp_path):
@@ -510,7 +566,9 @@ def test_another_process_with_another_hash_order_finds_no_edit(tmp_path):
     variables = os.environ | {'PYTHONHASHSEED': seed}
     command = [sys.executable, '-c', code]
     orders.add(subprocess.check_output(command, cwd=SOURCE, env=variables))
-  assert len(orders) == 2 and record.loss(tmp_path)[1]
+  assert len(orders) == 2
+  (stage,) = record.read(tmp_path).stages
+  assert record.readings(tmp_path, stage)[0].loss[1]
 
 
 @pytest.mark.slow

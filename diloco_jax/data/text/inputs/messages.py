@@ -242,7 +242,8 @@ def read(value: object, where: str) -> Message:
   ):
     got = f'a message with the fields {", ".join(map(str, fields))[:200]}'
     raise base.refusal(where, got, 'one with "content" or "value"')
-  content = fields.pop(names[0]) if names else ''
+  content = fields.pop(names[0]) if names else None
+  is_null, content = content is None, '' if content is None else content
   parts = content if isinstance(content, list) else [content]
   if spelled.endswith('_call'):
     parts = _as_parts(content)
@@ -255,6 +256,9 @@ def read(value: object, where: str) -> Message:
       fields |= {'weight': 0} if EXCLUDED in reasoning else {}
   _add_parts(fields, parts, where)
   if _is_off(fields) or fields.get(EXCLUDED) == [(0, len(fields['content']))]:
+    fields['weight'] = 0
+  has_answer = not is_null or any(map(fields.get, ('tool_calls', *REASONING)))
+  if ROLES[spelled] == 'assistant' and not has_answer:
     fields['weight'] = 0
   return {**fields, 'role': ROLES[spelled]}
 

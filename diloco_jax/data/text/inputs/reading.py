@@ -53,7 +53,9 @@ def _inflates(head: bytes) -> bool:
 
 
 def _format(head: bytes, url: str, token_dtype: str) -> str:
-  if head.startswith((token_files.NPY, *token_files.LLM_C)):
+  if head.startswith(
+    (token_files.NPY, token_files.LIT_GPT, *token_files.LLM_C)
+  ):
     return 'token'
   suffix = names.suffix(url)
   for name, signature in _SIGNATURES.items():

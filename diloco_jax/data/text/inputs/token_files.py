@@ -1,8 +1,9 @@
-"""Reads token ids from raw files, and from those with a header of NumPy or llm.c."""
+"""Reads token ids from raw files, and from those with a known header."""
 
 from collections.abc import Iterator
 import io
 import math
+import struct
 from typing import IO
 
 import numpy as np
@@ -16,6 +17,10 @@ LLM_C = {
   (20240801).to_bytes(4, 'little'): '<u4',
 }
 _LLM_C_HEADER_BYTES = 1024
+LIT_GPT = b'LITPKDS'
+# Its header has that text, a version, the code of a type, and the number of ids.
+_LIT_GPT_HEADER = struct.Struct('<7sQBQ')
+_LIT_GPT_TYPES = {1: '|u1', 2: '|i1', 3: '<i2', 4: '<i4', 5: '<i8', 8: '<u2'}
 
 
 def _npy(head: bytes, where: str) -> base.TokenFile:
@@ -30,6 +35,27 @@ def _npy(head: bytes, where: str) -> base.TokenFile:
     fix = 'save np.ascontiguousarray(tokens)'
     raise base.refusal(where, 'an array in Fortran order', 'C order', fix)
   return base.TokenFile(dtype.str, file.tell(), math.prod(shape))
+
+
+def _lit_gpt(head: bytes, where: str) -> base.TokenFile:
+  size = _LIT_GPT_HEADER.size
+  _, version, code, tokens = _LIT_GPT_HEADER.unpack_from(head.ljust(size))
+  if version != 1 or code not in _LIT_GPT_TYPES:
+    expected = 'version 1 with integer ids'
+    raise base.refusal(where, 'an unknown header of lit-gpt', expected)
+  return base.TokenFile(_LIT_GPT_TYPES[code], size, tokens)
+
+
+def _is_litdata(head: bytes) -> bool:
+  """Its chunks begin with a count of items, and a table of their offsets."""
+  count, *rest = np.frombuffer(head, '<u4', len(head) // 4).tolist() or [0]
+  offsets = rest[: count + 1]
+  return (
+    len(offsets) > 1
+    and offsets[0] == 4 * (count + 2)
+    and offsets == sorted(offsets)
+    and offsets[-1] >= len(head)
+  )
 
 
 def _raw_dtype(head: bytes) -> str:
@@ -50,6 +76,12 @@ def layout(head: bytes, where: str, token_dtype: str) -> base.TokenFile:
   if head[:4] in LLM_C:
     tokens = int.from_bytes(head[8:12], 'little')
     return base.TokenFile(LLM_C[head[:4]], _LLM_C_HEADER_BYTES, tokens)
+  if head.startswith(LIT_GPT):
+    return _lit_gpt(head, where)
+  if _is_litdata(head):
+    got = "a chunk of litdata, whose header does not give its items' type"
+    fix = 'read the items with litdata, and save their ids with np.save'
+    raise base.refusal(where, got, 'token ids', fix)
   return base.TokenFile(np.dtype(token_dtype or _raw_dtype(head)).str, 0, -1)
 
 

@@ -31,7 +31,7 @@ DTYPE = '<u4'
 _GROUP_ROWS, _GROUP_BYTES = 64, 1 << 20
 
 # Raise this when the same conversations would give other tokens.
-RECIPE = 2
+RECIPE = 3
 # What is counted in a manifest and reported, by the conversations that have it.
 NOTES = {
   'preferred': 'are preference pairs; only the chosen answers are trained on',

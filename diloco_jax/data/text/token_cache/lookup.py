@@ -31,6 +31,8 @@ from diloco_jax.host.fs import locations
 
 # Raise this when the same inputs and settings would give other tokens.
 _RECIPE = 1
+# The names that litdata and lit-gpt give their files.
+_LIT_FILE = re.compile(r'(chunk-\d+-\d+|_\d{10})\.bin$')
 
 
 def prepare(
@@ -180,13 +182,15 @@ def _from_inputs(
   if options.end_token >= 0:
     end = tokenizer_lib.of_data(options).end
     made_of += (end,) * (end != tokenizer_lib.load(options.tokenizer).end)
-  urls = (y for x in listing.train + listing.test for y in x.parts or (x.url,))
+  urls = [y for x in listing.train + listing.test for y in x.parts or (x.url,)]
   kinds = set(map(names.suffix, urls))
   if options.reading.keeps_stray_quotes and '.tsv' in kinds:
     made_of += ('stray quotes',)
   # An earlier reader may have cached what this one refuses.
   doubt = ('refuses doubt',) * options.reading.refuses_doubt
   made_of += () if kinds.isdisjoint(names.TABLES) else doubt
+  if any(map(_LIT_FILE.search, urls)):
+    made_of += ('knows headers',)
   recipe = _RECIPE, *made_of[3:]  # Without the inputs.
   job = building.Job(
     options, listing, tokenizer, _key(made_of), _key(recipe), not out, progress
