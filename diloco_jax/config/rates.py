@@ -55,7 +55,7 @@ class Origin(NamedTuple):
   def of(cls, flat: Flat, workdir: pathlib.Path | None) -> 'Origin':
     if workdir is not None and pretrained.is_run(workdir):
       stored = pretrained.stored_settings(workdir)
-      return cls(stored, bool(stored['init_from']), stored[REASON])
+      return cls(stored, bool(stored['init_from']), str(stored[REASON]))
     if flat['branch_from']:
       folder = parent.Parent.of(flat['branch_from']).folder()
     elif run := pretrained.source_run(flat['init_from'], with_model=False):

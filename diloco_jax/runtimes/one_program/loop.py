@@ -365,7 +365,7 @@ class Loop:
       self._record_saved(self._position, state)
     with self._hosts.failing_together():
       if self._records is not None:
-        model_state.save_trained(self._workdir, state, mean)
+        model_state.save_trained(self._records.workdir, state, mean)
         self._batches.streams.save()
         point = self._saver.point(self._position)
         self._records.export(self._position, params, reason, point)
