@@ -24,6 +24,13 @@ VARIANTS: dict[str, dict[str, object]] = {
 }
 
 
+@functools.partial(jax.jit, donate_argnums=0)
+def _drawn(zeros: jax.Array) -> jax.Array:
+  """Returns values of the usual size. It compiles much faster than a model's `init`."""
+  noise = jax.random.normal(jax.random.key(0), zeros.shape, zeros.dtype)
+  return zeros + 0.02 * noise + (zeros.ndim == 1)
+
+
 class BareStep:
   """The compiled step of one island of a run. Only `start` keeps device memory."""
 
@@ -34,13 +41,12 @@ class BareStep:
     began = time.perf_counter()
     self.compiled = self.trainer.compile(self._batch)
     self.compile_s = time.perf_counter() - began
-    initial = functools.partial(
-      starting.placeholders, self.trainer.train_step, random=True
-    )
+    initial = functools.partial(starting.placeholders, self.trainer.train_step)
     self._initial = jax.jit(initial).lower().compile()
 
   def start(self) -> None:
-    self._params, extra = self._initial()
+    zeros, extra = self._initial()
+    self._params = jax.tree.map(_drawn, zeros)
     self.trainer.state = self.trainer.state._replace(
       optimizer=extra['optimizer'], model=extra['state']
     )
