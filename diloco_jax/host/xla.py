@@ -95,6 +95,9 @@ def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
     wanted |= dict.fromkeys(_OVERLAP.get(platform(mesh), ()), True)
   if mesh.devices.flat[0].device_kind in _WITHOUT_FUSION:
     wanted = {k: x for k, x in wanted.items() if 'collective_fusion' not in k}
+  if platform(mesh) == 'gpu':
+    # cuBLAS is as fast and compiles sooner, and Triton's tiling can abort the process.
+    wanted['xla_gpu_enable_triton_gemm'] = False
   if platform(mesh) == 'gpu' and autotuning_folders:
     wanted['xla_gpu_per_fusion_autotune_cache_dir'] = autotuning_folders[0]
   given = os.environ.get('XLA_FLAGS', '') + os.environ.get(
