@@ -35,6 +35,7 @@ _OVERLAP = {
 _WITHOUT_FUSION = ('TPU v5', 'TPU v5p')
 # The folders in which steps keep XLA's autotuning results; the first one counts.
 autotuning_folders: list[str] = []
+_threaded_runs: list[None] = []
 _dispatch_locks: dict[jax.Device, threading.RLock] = {}
 
 
@@ -70,6 +71,16 @@ def dispatching(
   return _dispatch_locks.setdefault(mesh.local_devices[0], threading.RLock())
 
 
+@contextlib.contextmanager
+def stepping_in_threads() -> Iterator[None]:
+  """Compiles steps without CUDA graphs, whose capture crashes beside other threads."""
+  _threaded_runs.append(None)
+  try:
+    yield
+  finally:
+    _threaded_runs.pop()
+
+
 def has_bf16_units(mesh: Mesh | AbstractMesh) -> bool:
   """Returns whether the devices multiply matrices faster in bfloat16."""
   if platform(mesh) == 'gpu':
@@ -98,6 +109,8 @@ def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
   if platform(mesh) == 'gpu':
     # cuBLAS is as fast and compiles sooner, and Triton's tiling can abort the process.
     wanted['xla_gpu_enable_triton_gemm'] = False
+    if _threaded_runs:
+      wanted['xla_gpu_enable_command_buffer'] = ''
   if platform(mesh) == 'gpu' and autotuning_folders:
     wanted['xla_gpu_per_fusion_autotune_cache_dir'] = autotuning_folders[0]
   given = os.environ.get('XLA_FLAGS', '') + os.environ.get(
