@@ -1,6 +1,6 @@
 """Options for the XLA compiler."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 import contextlib
 import functools
 import os
@@ -12,6 +12,7 @@ from jax.sharding import AbstractMesh
 from jax.sharding import Mesh
 
 from diloco_jax.host import cache_reads
+from diloco_jax.pytrees import PyTree
 
 # Every role imports this module before it compiles anything.
 cache_reads.install()
@@ -35,8 +36,8 @@ _OVERLAP = {
 _WITHOUT_FUSION = ('TPU v5', 'TPU v5p')
 # The folders in which steps keep XLA's autotuning results; the first one counts.
 autotuning_folders: list[str] = []
-_threaded_runs: list[None] = []
 _dispatch_locks: dict[jax.Device, threading.RLock] = {}
+_newest_results: dict[jax.Device, jax.Array] = {}
 
 
 def platform(mesh: Mesh | AbstractMesh) -> str:
@@ -71,14 +72,25 @@ def dispatching(
   return _dispatch_locks.setdefault(mesh.local_devices[0], threading.RLock())
 
 
-@contextlib.contextmanager
-def stepping_in_threads() -> Iterator[None]:
-  """Compiles steps without CUDA graphs, whose capture crashes beside other threads."""
-  _threaded_runs.append(None)
-  try:
-    yield
-  finally:
-    _threaded_runs.pop()
+def run_step[Result: tuple[PyTree, ...]](
+  mesh: Mesh | AbstractMesh, step: Callable[[], Result], *, is_first: bool
+) -> Result:
+  """Dispatches a step, whose second result is its loss.
+
+  A program's first execution loads its cuDNN graphs, which can crash the process while
+  another thread's step uses cuDNN. On a GPU, that execution therefore runs alone.
+  """
+  with dispatching(mesh):
+    if not isinstance(mesh, Mesh) or platform(mesh) != 'gpu':
+      return step()
+    device = mesh.local_devices[0]
+    if is_first:
+      jax.block_until_ready(_newest_results.get(device))
+    result = step()
+    _newest_results[device] = result[1]
+    if is_first:
+      jax.block_until_ready(result[1])
+    return result
 
 
 def has_bf16_units(mesh: Mesh | AbstractMesh) -> bool:
@@ -109,8 +121,6 @@ def step_options(mesh: Mesh | AbstractMesh) -> dict[str, str | bool]:
   if platform(mesh) == 'gpu':
     # cuBLAS is as fast and compiles sooner, and Triton's tiling can abort the process.
     wanted['xla_gpu_enable_triton_gemm'] = False
-    if _threaded_runs:
-      wanted['xla_gpu_enable_command_buffer'] = ''
   if platform(mesh) == 'gpu' and autotuning_folders:
     wanted['xla_gpu_per_fusion_autotune_cache_dir'] = autotuning_folders[0]
   given = os.environ.get('XLA_FLAGS', '') + os.environ.get(

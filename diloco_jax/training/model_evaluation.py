@@ -121,10 +121,14 @@ class ModelEvaluation:
     self._state_leases = state_leases or (lambda _: ([Lease(0, 1, 0, -1)], 0))
     self._reported_batches: set[int] = set()  # Held-out ones with a bad loss.
     self._compiled: set[tuple[object, ...]] = set()
+    is_gpu = xla.platform(model.mesh) == 'gpu'
+    self._options = xla.step_options(model.mesh) if is_gpu else None
     self._measure = self._jit_evaluation(model.batch_sharding)
     self._measure_replicated = self._jit_evaluation(model.replicated)
     self._follow = jax.jit(
-      self._train_batch, out_shardings=(model.replicated, model.state_shardings)
+      self._train_batch,
+      out_shardings=(model.replicated, model.state_shardings),
+      compiler_options=self._options,
     )
 
   def _jit_evaluation(
@@ -141,6 +145,7 @@ class ModelEvaluation:
         model.replicated,
       ),
       out_shardings=model.replicated,
+      compiler_options=self._options,
     )
 
   def _measured(

@@ -6,7 +6,6 @@ all call one step with their own states. Only the training thread calls it.
 """
 
 from collections.abc import Callable
-import contextlib
 import functools
 from typing import NamedTuple
 
@@ -81,6 +80,7 @@ class TrainStep:
     self.compiled: jax.stages.Compiled | None = None
     self._accumulate = optimizer.options.accumulate
     self._counts = microbatches.TokenCounts(model.task, self._accumulate)
+    self._has_run = False
     self._jitted = self._jit_step()
     self._step: Callable[..., PyTree] = self._jitted
 
@@ -108,17 +108,21 @@ class TrainStep:
       batch = self.place(batch, state.step)
     global_step, fraction = self.optimizer.progress(state)
     schedule = np.array([self.optimizer.rate(state), fraction], np.float32)
-    with self._dispatching:
-      (params, optimizer, model), loss, metrics, history = self._step(
-        (params, state.optimizer, state.model),
-        self.model.frozen,
-        batch,
-        self._counts.of(batch),
-        state.key,
-        np.array([state.island, state.step, global_step], np.int32),
-        np.concatenate([schedule, self._update.scalars]),
-        state.gradient_history,
-      )
+    step = functools.partial(
+      self._step,
+      (params, state.optimizer, state.model),
+      self.model.frozen,
+      batch,
+      self._counts.of(batch),
+      state.key,
+      np.array([state.island, state.step, global_step], np.int32),
+      np.concatenate([schedule, self._update.scalars]),
+      state.gradient_history,
+    )
+    (params, optimizer, model), loss, metrics, history = xla.run_step(
+      self.model.mesh, step, is_first=not self._has_run
+    )
+    self._has_run = True
     state = state._replace(
       optimizer=optimizer,
       model=model,
@@ -142,10 +146,6 @@ class TrainStep:
     if layout != self._accepted_layout:
       validation.check_alike(_shapes(batch), self.batch_shapes, step)
       self._accepted_layout = layout
-
-  @functools.cached_property
-  def _dispatching(self) -> contextlib.AbstractContextManager[object]:
-    return xla.dispatching(self.model.mesh)
 
   @property
   def carry(self) -> tuple[PyTree, PyTree, PyTree]:

@@ -23,7 +23,6 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import inherited
-from diloco_jax.host import xla
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -318,7 +317,6 @@ class Threads(execution_lib.Runtime):
       raise UserError([Problem('chaos', run.chaos, 'none with threads', fix)])
     return super().open(run, task, folder, params)
 
-  @xla.stepping_in_threads()
   def train(self, execution: Execution) -> Ending:
     run, task, folder, *_ = execution
     progress = None
