@@ -32,10 +32,11 @@ _DECLARED = schema.declarations(tasks.LANGUAGE_MODEL)
 
 
 class Fitted(NamedTuple):
-  """Learning rates by their dotted paths, and where they come from."""
+  """Learning rates by their dotted paths, their reason, and the paths of the others."""
 
   values: dict[str, float]
   reason: str
+  chosen: tuple[str, ...] = ()
 
 
 class Origin(NamedTuple):
@@ -130,7 +131,8 @@ def _unchosen(
   found = {k: _fitted(flat, origin, kinds[k], x) for k, x in defaults.items()}
   reasons = [found[k][1] if k in found else 'chosen' for k in kinds]
   reason = ', and '.join(dict.fromkeys(filter(None, reasons)))
-  return Fitted({k: x for k, (x, _) in found.items()}, reason)
+  chosen = tuple(k for k in kinds if k not in found)
+  return Fitted({k: x for k, (x, _) in found.items()}, reason, chosen)
 
 
 def of_method(
@@ -148,7 +150,8 @@ def of_method(
   if origin.stored.get('method') != flat['method']:
     return fitted
   kept = {k: origin.stored[k] for k in defaults if k in origin.stored}
-  return Fitted(fitted.values | kept, origin.reason if kept else fitted.reason)
+  reason = origin.reason if kept else fitted.reason
+  return fitted._replace(values=fitted.values | kept, reason=reason)
 
 
 def of_config(

@@ -328,6 +328,11 @@ def read_runs(
   return read
 
 
+def exist_in(workdir: pathlib.Path) -> bool:
+  """Returns whether a call of `sweep` or `tune` has finished there."""
+  return (workdir / TABLE).exists()
+
+
 def clock_of(runs: Sequence[design.Run]) -> str:
   """Returns the word for the time that these runs measure."""
   is_real = any(x.config.launch.runtime != 'virtual' for x in runs)

@@ -212,7 +212,8 @@ def opened(
   _check_importable(runs if jobs > 1 else [])
   if jobs == 1:  # Each job prepares its own backend.
     platforms.require()
-  files = results.PAGE, paper.PAGE, paper.TABLE, *paper_figures.TUNING_FILES
+  tables = results.TABLE, paper.TABLE
+  files = results.PAGE, paper.PAGE, *tables, *paper_figures.TUNING_FILES
   with (
     buckets.viewed(workdir, files) as folder,
     cache_reads.keeping_unreadable(),
@@ -236,6 +237,27 @@ def opened(
       raise UserError([Problem(str(folder), str(e.strerror), '', fix)]) from e
     finally:
       lock.release()
+
+
+def _execute(
+  base: ConfigDict,
+  plan: Callable[..., list[design.Run]],
+  grid: design.Grid,
+  where: locations.Location,
+  jobs: int,
+  task: Task | running.Factory | None,
+  retrain: bool,
+) -> tuple[list[reader.Row], str]:
+  has_object = task is not None and not user_objects.is_factory(task)
+  runs = plan(base, has_object=has_object)
+  with opened(where, runs, jobs, task, results.PAGE) as root:
+    if (common := comparable.without_caps(base, runs, task, root)) is not base:
+      runs = plan(common, has_object=has_object)
+    if retrain:
+      _set_aside(runs, root)
+    reuse = Reuse(has_reported=results.exist_in(root.parent))
+    runs, errors = _train(runs, root, jobs, task, reuse)
+    return results.write(runs, grid, root.parent, errors)
 
 
 @logs.each_warning_once()
@@ -290,26 +312,10 @@ def sweep(
   grid, arms, seeds = task_args.without_numpy((grid, arms, seeds))
   seeds = [base.seed] if seeds is None else seeds
   grid, arms = design.with_method_names(grid or {}, arms or {})
-  has_object = task is not None and not user_objects.is_factory(task)
   plan = functools.partial(
-    design.runs,
-    grid=grid,
-    arms=arms,
-    seeds=seeds,
-    baseline=baseline,
-    has_object=has_object,
+    design.runs, grid=grid, arms=arms, seeds=seeds, baseline=baseline
   )
-  with (
-    user_objects.with_rates_for(task),
-    opened(where, runs := plan(base), jobs, task, results.PAGE) as root,
-  ):
-    folder = root.parent
-    if (common := comparable.without_caps(base, runs, task, root)) is not base:
-      runs = plan(common)
-    if retrain:
-      _set_aside(runs, root)
-    reuse = Reuse(has_reported=(folder / results.PAGE).exists())
-    runs, errors = _train(runs, root, jobs, task, reuse)
-    rows, text = results.write(runs, grid, folder, errors)
+  with user_objects.with_rates_for(task):
+    rows, text = _execute(base, plan, grid, where, jobs, task, retrain)
   print(f'{text}\nwrote {results.TABLE} and {results.PAGE} in {where}')  # noqa: T201
   return rows

@@ -31,6 +31,7 @@ from diloco_jax.sweeps import comparable
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
+from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps import search
 from diloco_jax.sweeps import sweep as sweep_lib
@@ -63,7 +64,7 @@ class _Rounds:
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
     self.errors: dict[str, str] = {}
-    self.reuse = Reuse(has_reported=(root.parent / paper.PAGE).exists())
+    self.reuse = Reuse(has_reported=results.exist_in(root.parent))
 
   def train(
     self, runs: Sequence[design.Run], left: int, *, keeps_models: bool

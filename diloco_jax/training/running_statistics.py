@@ -313,7 +313,7 @@ def _better(
 ) -> PyTree:
   """Returns the state that is better on most batches, or else on average.
 
-  Without a finite loss, it returns the first.
+  Without a finite loss, it returns the first, and for equal ones the second.
   """
   found = [[evaluate(state, batch) for state in states] for batch in batches]
   losses = np.array(found).reshape(-1, 2)
@@ -324,7 +324,8 @@ def _better(
   for own, other in (0, 1), (1, 0):
     if np.mean(losses[:, own] < losses[:, other]) >= _MOST:
       return states[own]
-  return states[int(losses.mean(axis=0).argmin())]
+  first, second = losses.mean(axis=0)
+  return states[0] if first < second else states[1]
 
 
 def mean_of(states: Iterable[tuple[int, PyTree]]) -> PyTree:
@@ -395,4 +396,6 @@ def settled(
     return state
   mean = trained.state if trained.mean is None else trained.mean
   averaged = _mixed(state, mean, momenta)
+  if not _change(averaged, _mixed(state, initial, momenta)):
+    return state  # No island has taken a step.
   return _better(trained.evaluate, (averaged, state), read())

@@ -167,7 +167,7 @@ class VerbTest(parameterized.TestCase):
       is_listed = f'--config.{path}=' in text
       is_recorded = path in (*reference.RECORDED, *schema.RECORDED_PATHS)
       self.assertEqual(is_listed, not is_recorded, path)
-    for path in ('preset', 'islands', 'steps', 'inner.lr', 'launch.address'):
+    for path in ('preset', 'islands', 'steps', 'inner.beta1', 'launch.address'):
       self.assertIn(f'--config.{path}={flat[path]}\n', text)
 
   @parameterized.parameters(*parser.VERBS)

@@ -18,6 +18,7 @@ import pytest
 import diloco_jax
 from diloco_jax.chaos import plan
 from diloco_jax.config import serialization
+from diloco_jax.errors import UserError
 from diloco_jax.runs.identity import record
 from diloco_jax.sweeps import design
 from tests import releases
@@ -158,6 +159,8 @@ def test_one_error_in_reading_the_data_replaces_no_run(tmp_path, monkeypatch):
     return read(*arguments)
 
   monkeypatch.setattr(regression.Task, 'batches', flaky)
+  with pytest.raises(UserError, match='the store is busy'):
+    sweep(tmp_path, baseline=False)
   assert sweep(tmp_path, baseline=False) == [first]
   assert not errors and not (tmp_path / 'replaced').exists()
 
@@ -170,18 +173,18 @@ def test_a_data_parallel_arm_that_had_one_device_is_kept(tmp_path):
   assert len(list(tmp_path.glob('r*/seed*'))) == 1
 
 
-def test_an_upgrade_or_a_move_alone_trains_nothing(tmp_path, capfd):
+def test_after_an_upgrade_another_trace_is_no_change(tmp_path, capfd):
   (row,) = sweep(tmp_path, baseline=False)
   folder = tmp_path / row['workdir']
-  stored = record.read(folder)
-  parts = stored.parts | {"the task's init": 'another program'}
-  for libraries, is_kept in ('other', True), (stored.libraries, False):
-    record.write(folder, stored._replace(parts=parts, libraries=libraries))
-    capfd.readouterr()
+  (stage,) = record.read(folder).stages
+  stage = stage._replace(parts=stage.parts | {"the task's init": 'another'})
+  record.write(folder, record.Record([stage._replace(libraries='other')]))
+  with pytest.raises(UserError, match='other libraries'):
     sweep(tmp_path, baseline=False)
-    said = ''.join(capfd.readouterr())
-    assert ('1 of 1 runs are finished' in said) == is_kept
-    assert ('Kept without a full comparison' in said) == is_kept
+  record.write(folder, record.Record([stage]))
+  capfd.readouterr()
+  sweep(tmp_path, baseline=False)
+  assert '0 of 1 runs are finished' in ''.join(capfd.readouterr())
 
 
 TASK = """

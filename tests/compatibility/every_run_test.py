@@ -246,11 +246,12 @@ def repeat_sweep(case):
     SWEEPS[case](location)
     after = contents(f'{location}/runs')
   runs = {x.partition('/')[0] for x in before}
-  # Only training changes these. In a bucket, blocks hold all files.
+  # Only training changes these. In a bucket, blocks also hold a kept run's record.
+  signs = {'tape', 'model', *['blocks'] * bool(steps.call_count)}
   trained = {
     x.partition('/')[0]
     for x in changed(before, after)
-    if {'tape', 'model', 'blocks'} & {*x.split('/')}
+    if signs & {*x.split('/')}
   }
   return {'kept': sorted(runs - trained), 'steps': steps.call_count}
 

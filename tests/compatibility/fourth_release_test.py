@@ -67,7 +67,7 @@ def check_sweep_is_extended(words):
   command(*words[:-1], '--grid=outer.lr=0.7,0.4')
   assert finished() > before and len(finished()) == len(before) + 1
   ((new, _),) = finished() - before
-  assert serialization.load(new).migrated == Migrated()
+  assert serialization.load(new).migrated == Migrated(samples_rows=False)
 
 
 def check_contains(found, stored, where):

@@ -45,7 +45,7 @@ def test_a_run_resumes(mine, name):
     check_resumed_log(name)
 
 
-def test_the_sweep_keeps_and_marks_its_runs(mine, capfd):
+def test_the_sweep_keeps_its_runs(mine, capfd):
   def tables():
     paths = (pathlib.Path('sweep', x) for x in ('results.csv', 'curves.csv'))
     return [list(csv.DictReader(x.read_text().splitlines())) for x in paths]
@@ -55,7 +55,6 @@ def test_the_sweep_keeps_and_marks_its_runs(mine, capfd):
     mine.sweep()
     said = ''.join(capfd.readouterr())
     assert '2 of 2 runs are finished' in said and 'runs again' not in said
-    assert said.count('begun by an earlier release') == 1
   for old, new in zip(before, tables(), strict=True):
     assert all(x.items() <= y.items() for x, y in zip(old, new, strict=True))
   assert len(list(pathlib.Path('sweep/runs').iterdir())) == len(before[0])

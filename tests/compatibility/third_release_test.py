@@ -112,4 +112,4 @@ def test_a_sweep_keeps_its_runs():
   assert [list(x.items())[: len(stored[0])] for x in rows()] == [
     list(x.items()) for x in stored
   ]
-  assert files('sweep/runs') == runs
+  assert runs.items() <= files('sweep/runs').items()  # Keeping adds a record.

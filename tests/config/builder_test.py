@@ -458,7 +458,8 @@ class JsonTest(absltest.TestCase):
       other = config_lib.resolve(config)
       with self.subTest(path):
         keys = schema.differing_keys(base, other)
-        self.assertEqual(keys, (path,) if differs else ())
+        follows = ('inner.lr',) * (path == 'model.width')
+        self.assertEqual(keys, (*follows, path) if differs else ())
         same = schema.config_hash(base) == schema.config_hash(other)
         self.assertEqual(same, not differs)
 
@@ -527,7 +528,7 @@ class ConfigFilesTest(parameterized.TestCase):
       if path.stem in presets.PRESETS:
         config = self.load(path).get_config()
         self.assertEqual(config.preset, path.stem)
-        self.assertEqual(config_lib.resolve(config).given, ())
+        self.assertEmpty({*config_lib.resolve(config).given} - {'inner.lr'})
 
   def test_quickstart(self):
     (path,) = (path for path in self.FILES if path.stem == 'quickstart')

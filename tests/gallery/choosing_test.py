@@ -131,7 +131,8 @@ class WithOptimizer(regression.Task):
       (
         'method decoupled_diloco (lr=0.5, outer_lr=0.7, outer_momentum=0.5); '
         'protocol: asynchronous rounds at the pace of the quorum (period=24, '
-        'fragments=2); inner optimizer: AdamW; outer optimizer: Nesterov momentum; '
+        'fragments=2); inner optimizer: AdamW; learning rate: chosen; '
+        'outer optimizer: Nesterov momentum; '
         'merge: rda; adoption: overwrite; codecs: f32 up, f32 down; guards: off'
       ),
     ),

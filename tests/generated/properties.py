@@ -125,19 +125,12 @@ def the_loaded_model_is_as_good_as_the_trained_one(program, results):
     )
     if is_learned and is_alone and _corrupt(program):
       return None  # No island has a healthy state.
-    corrupt = _corrupt(program) or {}
-    is_scaled = corrupt.get('field') == 'x' and corrupt['factor'] != 'nan'
-    if is_scaled and settings['task_args'].get('norm') and not is_learned:
-      return None  # Every finite batch counts for the statistics.
     return 2 * x['trained_loss'] + 0.05
 
   yield from _beyond(bound, program, results)
 
 
 def the_model_state_is_as_good_as_an_islands_own(program, results):
-  if _task_args(program).get('inputs', 'gaussian') != 'gaussian':
-    return  # The island has seen more rare rows than the estimate's 50 batches have.
-
   def bound(stage, x):
     if stage.get('by_release') and not releases.is_unpacked():
       return None  # None of today's code has trained or loaded this model.

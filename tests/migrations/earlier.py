@@ -7,6 +7,7 @@ from diloco_jax.config import serialization
 def tree(run, revision, settings=()):
   flat = schema.flatten(schema.to_tree(run))
   flat = {k: x for k, x in flat.items() if not k.startswith('migrated.')}
+  del flat['inner.lr_reason']
   retired = {
     'sync.revision': revision,
     'sync.preemptible': True,

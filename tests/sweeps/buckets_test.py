@@ -237,9 +237,7 @@ def test_a_sweep_loses_its_machine_three_times(bucket):
   assert [x['resumes'] for x in found] == ['0', '1', '0', '0', '1', '0']
   for row, other in zip(found, expected, strict=True):
     if row['resumes'] == '0':
-      assert row | {'reused': '', 'gap_to_parallel': ''} == other | {
-        'gap_to_parallel': ''
-      }
+      assert row | {'gap_to_parallel': ''} == other | {'gap_to_parallel': ''}
     np.testing.assert_allclose(
       float(row['eval_loss']), float(other['eval_loss']), rtol=0.2
     )

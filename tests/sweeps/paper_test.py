@@ -83,7 +83,6 @@ def compare(arms, **changes):
     8,
     {},
     frozenset(),
-    {},
     {'steps': 24},
     'a<b',
     {},
@@ -167,8 +166,7 @@ def test_each_scenario_has_its_own_baseline_and_target(trained, write):
     for scenario, baseline in (('equal', 'ring'), ('slow', 'slow ring'))
     for name, own in (('a', baseline), ('b', 'mine'))
   ]
-  reused = {runs['mine'][0].folder: 'it is old'}
-  rows, text = write(arms, scenarios={'equal': {}, 'slow': {}}, reused=reused)
+  rows, text = write(arms, scenarios={'equal': {}, 'slow': {}})
   assert rows[1]['gap'] > 0 > rows[3]['gap']
   worst = [evaluated(folder, runs[x][0])[1][-1] for x in ('mine', 'slow ring')]
   assert [x['target_loss'] for x in rows[::2]] == worst
@@ -177,7 +175,6 @@ def test_each_scenario_has_its_own_baseline_and_target(trained, write):
   )
   assert '±' not in text and 'validation loss' not in text
   assert 'whose winners all others keep' in text
-  assert 'because it is old: b in "equal"; b in "slow".' in text
 
 
 def test_a_goal_to_maximize_chooses_the_highest_baseline(trained, write):

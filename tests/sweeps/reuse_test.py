@@ -140,7 +140,7 @@ def test_a_sweep_of_a_release_is_kept_on_request(folder, capfd, commit):
 def test_an_unfinished_sweep_trains_an_unverifiable_run_again(folder, capfd):
   first = sweep(folder, baseline=False)
   shutil.rmtree(RunDir(*(folder / 'sweep/runs').iterdir()).work)
-  (folder / 'sweep/sweep.html').unlink()
+  (folder / 'sweep/results.csv').unlink()
   assert sweep(folder, baseline=False)[0]['eval_loss'] == first[0]['eval_loss']
   assert 'runs again, because an earlier release' in capfd.readouterr().out
   assert len(list(folder.glob('sweep/replaced/*/summary.json'))) == 1

@@ -269,6 +269,7 @@ def _chosen(config: ConfigDict | RunConfig) -> dict[str, object]:
     path: value
     for path, value in flat.items()
     if path in declared and value not in (None, declared[path].default)
+    if not (path in rates.PATHS and value == declared[path].fallback)
   }
 
 

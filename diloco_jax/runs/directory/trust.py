@@ -15,7 +15,6 @@ import hmac
 import json
 import pathlib
 import secrets
-import shutil
 
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import user_folders
@@ -74,7 +73,6 @@ def seal(workdir: pathlib.Path) -> None:
   """Marks a directory as the user's own. Raises OSError if it cannot be written."""
   run_dir = RunDir(workdir)
   disk.write_atomic(run_dir.sealed, '')
-  shutil.rmtree(run_dir.cache, ignore_errors=True)  # No later start can use it.
   try:
     value = _seal(run_dir)
   except OSError:  # With a read-only home folder, the seal lasts for one start.

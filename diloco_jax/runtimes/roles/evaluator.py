@@ -106,7 +106,9 @@ class _Meter:
         'a batch to measure',
         '',
       )
-      raise _NoDataError([problem])
+      task = next(iter(self._sample.samples.values())).task
+      is_declared = isinstance(task.batches('test', None), list | tuple)
+      raise (_NoDataError if is_declared else UserError)([problem])
     return self._sample.combine(measured)
 
   def _batches(

@@ -135,6 +135,7 @@ def test_a_released_run_keeps_its_reader_in_a_task_object():
   older, _ = user_objects.resolve(task, config, {}, pathlib.Path('run'))
   assert (older.data.reader, task.data.reader) == (1, 5)
   assert diloco_jax.load('run').task.data.reader == 1
+  config.checkpoint.keep_unverified = True
   assert open_run(config_lib.resolve(config)).task.data.reader == 1
   assert serialization.load(pathlib.Path('run')).data.reader == 1
 

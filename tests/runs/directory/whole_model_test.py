@@ -103,6 +103,7 @@ def test_the_estimate_needs_no_optimizer_of_the_user(base, tmp_path, name):
 def test_the_state_of_an_older_model_is_not_used(base, tmp_path):
   copy = shutil.copytree(base[0], tmp_path / 'run')
   parameters.save(copy / 'model', jax.tree.map(np.negative, base[1].params))
+  shutil.rmtree(copy / 'island_state')  # It would compete with the estimate.
   task = make_task()
   task.batches = lambda split, lease: itertools.repeat(X + 1)
   mean = diloco_jax.load(copy, task).state['norm']['mean']

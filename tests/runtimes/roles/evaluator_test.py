@@ -105,8 +105,10 @@ class SampleTest(parameterized.TestCase):
   def test_a_huge_text_is_not_read_to_its_end(self):
     task = self.text_task(np.broadcast_to(np.uint8(1), 10**12))
     sample = held_out.choose(task, 1000)
-    self.assertEqual((sample.tokens, sample.capped), (7 * 8 * 16, True))
-    self.assertEqual(sum(map(task.batch_tokens, sample.batches())), 7 * 8 * 16)
+    self.assertEqual((sample.tokens, sample.capped), (1000 // 16 * 16, True))
+    self.assertEqual(
+      sum(map(task.batch_tokens, sample.batches())), sample.tokens
+    )
 
   def test_a_sample_of_text_covers_all_of_it(self):
     task = self.text_task(np.repeat(np.arange(8, dtype=np.uint8), 10_000))

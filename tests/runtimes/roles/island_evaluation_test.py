@@ -212,7 +212,7 @@ def test_a_failed_evaluation_ends_an_island_of_several_processes(monkeypatch):
     island_evaluation.evaluator_role, 'measure', mock.Mock(side_effect=EOFError)
   )
   with pytest.raises(EOFError):
-    island_evaluation.follow(None, None, None, None, 0)
+    island_evaluation.follow(mock.Mock(), None, None, None, 0, (0, True))
   run, peers = config_lib.resolve(tiny.get_config()), mock.Mock(is_alone=True)
   island, sender = (
     mock.Mock(**{'global_model.side_effect': EOFError}),

@@ -1,0 +1,124 @@
+"""The default learning rates fit the model and its start, and chosen ones stay."""
+
+import functools
+import json
+import pickle
+
+import pytest
+
+from diloco_jax import config as config_lib
+from diloco_jax import methods
+from diloco_jax.config import conversion
+from diloco_jax.config import method as method_lib
+from diloco_jax.config import serialization
+from diloco_jax.config import shipped
+from diloco_jax.config.builtin import pretrain_tiny
+from diloco_jax.config.builtin import quickstart
+from diloco_jax.runs.assembly import user_objects
+from tests.comparisons import regression
+
+WIDE = {'model.width': 384, 'model.heads': 6}
+PUBLISHED = {'model.width': 1024, 'data.batch': 32, 'data.sequence': 2048}
+
+
+def resolved(settings, make=config_lib.default_config, workdir=None):
+  config = make()
+  config.update_from_flattened_dict(settings)
+  return config_lib.resolve(config, workdir=workdir)
+
+
+def rate(run):
+  return run.method_args['lr'] if run.method else run.inner.lr
+
+
+@pytest.fixture
+def pretrained(tmp_path):
+  """The settings that start from a model of SmolLM2's width."""
+  (folder := tmp_path / 'model').mkdir()
+  model = {
+    'model_type': 'llama', 'hidden_size': 576, 'intermediate_size': 1536,
+    'num_hidden_layers': 2, 'num_attention_heads': 9, 'vocab_size': 256,
+  }  # fmt: skip
+  (folder / 'config.json').write_text(json.dumps(model))
+  return {'init_from': str(folder)}
+
+
+@pytest.mark.parametrize(
+  ('method', 'small', 'published'),
+  [
+    ('', 0.006, 0.0014),
+    ('decoupled_diloco', 0.01, 0.0014),
+    ('parallel_adamw', 0.02, 0.002),
+  ],
+)
+def test_a_wide_transformer_has_a_lower_rate(method, small, published):
+  assert rate(resolved({'method': method})) == small
+  assert rate(resolved({'method': method} | WIDE)) == 0.001
+  found = rate(resolved({'method': method} | PUBLISHED))
+  assert 1 / 1.5 < found / published < 1.5
+
+
+def test_muon_and_own_tasks_keep_their_rates():
+  run = resolved({'inner.optimizer': 'muon'} | WIDE)
+  assert (run.inner.muon_lr, run.inner.lr) == (0.02, 0.006)
+  config = config_lib.default_config()
+  config.update_from_flattened_dict(WIDE)
+  for task in regression.Task(), lambda _: regression.Task():
+    assert user_objects.resolve(task, config, {}, None)[1].inner.lr == 0.006
+
+
+@pytest.mark.parametrize('method', ['', 'diloco'])
+@pytest.mark.parametrize(('rank', 'expected'), [(0, 1e-4), (8, 1e-3)])
+def test_a_pretrained_model_is_fine_tuned(pretrained, method, rank, expected):
+  run = resolved(pretrained | {'method': method, 'lora.rank': rank})
+  assert rate(run) == expected and 'fine-tuning' in run.inner.lr_reason
+
+
+def test_muon_is_fine_tuned_too(pretrained):
+  inner = resolved(pretrained | {'inner.optimizer': 'muon'}).inner
+  args = resolved(pretrained | {'method': 'muloco'}).method_args
+  assert (inner.muon_lr, inner.lr) == (args['lr'], args['adam_lr'])
+  assert (inner.muon_lr, inner.lr) == (0.00048, 0.0001)
+  args = resolved(pretrained | {'method': 'decoupled_muloco'}).method_args
+  assert args['lr_scale'] < 0.01
+
+
+@pytest.mark.parametrize('module', [quickstart, pretrain_tiny])
+def test_a_shipped_rate_yields_unless_it_is_assigned(pretrained, module):
+  config = module.get_config()
+  config.update_from_flattened_dict(pretrained)
+  copy = pickle.loads(pickle.dumps(shipped.without_formulas(config)))
+  assert {config_lib.resolve(x).inner.lr for x in (config, copy)} == {1e-4}
+  config.inner.lr = own = config.inner.lr
+  assert config_lib.resolve(config).inner.lr == own
+
+
+def test_a_chosen_rate_stays_and_is_recorded(pretrained):
+  run = resolved(pretrained | {'inner.lr': 0.006})
+  assert (rate(run), run.inner.lr_reason) == (0.006, 'chosen')
+  assert 'inner.lr' in run.given
+  bound = method_lib.named(
+    functools.partial(methods.METHODS['diloco'], lr=0.01)
+  )
+  for own in (
+    {'method': bound},
+    {'method': 'diloco', 'method_args': {'lr': 0.01}},
+  ):
+    run = resolved(pretrained | own)
+    assert rate(run) == 0.01 and 'method_args.lr' in run.given
+    assert serialization.from_json(serialization.to_json(run)) == run
+
+
+@pytest.mark.parametrize('before', ['', 'diloco'])
+def test_a_run_passes_its_rate_on(tmp_path, before):
+  own = {'method_args': {'lr': 0.03}} if before else {'inner.lr': 0.03}
+  serialization.save(resolved({'method': before} | own), tmp_path)
+  assert rate(resolved({'method': before}, workdir=tmp_path)) == 0.03
+  for start in 'init_from', 'branch_from':
+    for method in '', 'fedbuff':
+      assert rate(resolved({start: str(tmp_path), 'method': method})) == 0.03
+
+
+def test_a_resolved_config_can_be_edited_again():
+  run = resolved({'method': 'diloco'} | WIDE)
+  assert rate(config_lib.resolve(conversion.editable(run))) == rate(run)
