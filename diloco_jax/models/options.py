@@ -144,7 +144,7 @@ class ModelOptions:
   loss_chunk: int = setting(
     0,
     'Tokens per device whose logits exist at once; 0 means as many as take '
-    '128 MiB but at least 1,024, and -1 means all.',
+    '128 MiB (512 on a GPU) but at least 1,024, and -1 means all.',
     OFF_OR_COUNT,
     scope=ISLAND,
   )

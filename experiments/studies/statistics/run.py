@@ -44,6 +44,8 @@ class Data(NamedTuple):
 
 
 class Model(linen.Module):
+  """An MLP with three BatchNorm layers."""
+
   outputs: int
 
   @linen.compact
