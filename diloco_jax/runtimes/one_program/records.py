@@ -148,6 +148,8 @@ class Records:
           self._row(step, **fields)
       else:
         island.step(step, position.tokens[m], None, 0.0, seconds, data=data)
+      if step == 1:  # Its row has the initial model's loss.
+        island.flush()
     for p in np.flatnonzero(report.merged).tolist():
       self._merge(step, p, report)
     if (

@@ -103,6 +103,8 @@ def describe(run: overview.Overview, closing: reader.Row) -> str | None:
   if run.history.totals.first_step:  # A branch's first losses are already low.
     return None
   start = _training_loss(x.first_losses for x in islands)
+  if final and _has_diverged_early(run, final):
+    start = _training_loss(x.first_losses[:1] for x in islands)
   end = _training_loss(x.last_losses for x in islands)
   if start is not None and end and _is_far_above(end, start, TRAINING_RISE):
     return (

@@ -6,6 +6,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax.errors import UserError
+from tests.comparisons import regression
 from tests.training import optimizer_state_test as line
 
 pytestmark = pytest.mark.integration
@@ -40,6 +41,16 @@ def test_a_resume_that_diverges(tmp_path, capfd):
 def test_a_run_that_ends_above_its_start(tmp_path):
   summary = train(tmp_path, 64, optax.sgd(-0.02)).summary
   assert 'at the start' in summary['divergence']
+
+
+@pytest.mark.parametrize('runtime', ['virtual', 'one_program'])
+@pytest.mark.parametrize('rate', [0.05, 3.0])
+def test_a_run_that_explodes_at_once(runtime, rate):
+  settings = {'preset': 'diloco', 'islands': 2, 'steps': 24, 'sync.period': 8}
+  settings |= {'sync.fragments': 1, 'inner.warmup_steps': 0, 'inner.lr': rate}
+  config = regression.config_of(settings | {'inner.schedule': 'constant'})
+  summary = diloco_jax.run(regression.Task(), config, runtime).summary
+  assert ('at the start' in (summary['divergence'] or '')) == (rate > 1)
 
 
 def test_a_run_without_checkpoints_has_no_best_model(tmp_path):
