@@ -25,6 +25,9 @@ NOT_HIDDEN = re.compile(
   r'embed|norm|(?<![a-z])(?<!multi_)'
   r'(head|logits|classifier|wte|wpe|router|bias|scale)(?![a-z])'
 )
+_VECTORS = re.compile(
+  r'norm|layer|block|scan|stack|(?<![a-z])(ln|gain|gamma|beta|bias|scale|b|g)s?(?![a-z])'
+)
 _QUERY = re.compile(r'w?_?q(uery)?(_proj)?')
 _KEY_OR_VALUE = re.compile(r'w?_?(k(ey)?|v(alue)?)(_proj)?')
 _RULE = re.compile(rf'(.+)=(l?[bio]*)(?::({HIDDEN}|{EMBEDDING}|{OTHER}))?')
@@ -69,8 +72,13 @@ def looks_like_embedding(name: str) -> bool:
 
 def is_decayed(name: str, tensor: Tensor) -> bool:
   """Returns whether weight decay applies: to matrices other than input embeddings."""
-  is_head = 'lm_head' in name.lower() and 'embed' not in name.lower()
-  return tensor.is_matrix and (tensor.role != EMBEDDING or is_head)
+  name = name.lower()
+  is_head = 'lm_head' in name and 'embed' not in name
+  # Shapes alone can make a matrix look like a stack of vectors.
+  is_matrix = tensor.is_matrix or (
+    tensor.axes == 'lo' and not _VECTORS.search(name)
+  )
+  return is_matrix and (tensor.role != EMBEDDING or is_head)
 
 
 def _path(name: str, shapes: Mapping[str, Shape]) -> tuple[str, ...]:

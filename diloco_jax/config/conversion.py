@@ -55,6 +55,13 @@ def editable(config: AnyConfig) -> ConfigDict:
 def _unresolved(run: RunConfig) -> ConfigDict:
   config = builder.default_config(run.task)
   config.update(schema.unflatten(schema.as_given(run)))
+  default = builder.resolve(config).inner
+  for name in (
+    'lr',
+    'muon_lr',
+  ):  # It may stem from a shipped config or a stored run.
+    if getattr(default, name) != getattr(run.inner, name):
+      config.inner[name] = getattr(run.inner, name)
   made = builder.resolve(config)
   # The rates of a method are now named, which changes only their record.
   inner = dataclasses.replace(made.inner, lr_reason=run.inner.lr_reason)

@@ -10,6 +10,7 @@ docs/presets.md gives the rules, and experiments/studies/rates their evidence.
 """
 
 from collections.abc import Mapping
+import contextlib
 import contextvars
 import pathlib
 from typing import NamedTuple, cast
@@ -21,6 +22,7 @@ from diloco_jax.config import pretrained
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import Flat
+from diloco_jax.errors import UserError
 from diloco_jax.scaling_rules import Rate
 
 REASON = 'inner.lr_reason'
@@ -44,28 +46,40 @@ class Origin(NamedTuple):
 
   Attributes:
     stored: The settings of the run that it resumes or continues, if any.
-    is_pretrained: Whether a published model comes before it.
+    source: The `init_from` of that run, or else its own.
     reason: Why a rate of `stored` is used.
   """
 
   stored: Flat
-  is_pretrained: bool = False
+  source: str = ''
   reason: str = ''
 
   @classmethod
   def of(cls, flat: Flat, workdir: pathlib.Path | None) -> 'Origin':
     if workdir is not None and pretrained.is_run(workdir):
       stored = pretrained.stored_settings(workdir)
-      return cls(stored, bool(stored['init_from']), str(stored[REASON]))
+      return cls(stored, str(stored['init_from']), str(stored[REASON]))
     if flat['branch_from']:
       folder = parent.Parent.of(flat['branch_from']).folder()
     elif run := pretrained.source_run(flat['init_from'], with_model=False):
       folder = run[0]
     else:
-      return cls({}, bool(flat['init_from']))
+      return cls({}, flat['init_from'])
     stored = pretrained.stored_settings(folder)
     reason = 'that of the run from which it starts'
-    return cls(stored, bool(stored['init_from']), reason)
+    return cls(stored, str(stored['init_from']), reason)
+
+  @property
+  def is_pretrained(self) -> bool:
+    """Whether the chain of sources ends in a published model, or in a lost run."""
+    source, seen = self.source, set()
+    with contextlib.suppress(UserError):
+      while source not in seen and (
+        run := pretrained.source_run(source, with_model=False)
+      ):
+        seen.add(source)
+        source = str(pretrained.stored_settings(run[0])['init_from'])
+    return bool(source)
 
 
 def _of_config(flat: Flat) -> dict[str, Rate]:
@@ -166,7 +180,7 @@ def of_config(
     origin: What the run starts from.
   """
   kinds = _of_config(flat)
-  has_model = bool(flat['init_from'] or flat['branch_from'])
+  has_model = bool(origin.stored or origin.source)
   defaults = {}
   for path in PATHS:
     is_narrower = shipped.get(path) is False and kinds.get(path) is Rate.ADAMW

@@ -13,6 +13,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.runs.corpus import held_out
+from diloco_jax.sweeps import comparable
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
@@ -27,7 +28,7 @@ from diloco_jax.telemetry.analysis import overview
 # Only the final evaluation of a trial counts.
 OF_A_TRIAL = {'metrics.brief': True, 'metrics.eval_every_steps': 10**9}
 CONFIRMATIONS = search.CONFIRMED * (search.SEEDS - 1)
-_ALL_TOKENS = 10**15
+_ALL_TOKENS = comparable.UNCAPPED['eval_tokens']
 
 
 class Call(NamedTuple):

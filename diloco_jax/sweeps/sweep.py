@@ -255,6 +255,7 @@ def _execute(
       runs = plan(common, has_object=has_object)
     if retrain:
       _set_aside(runs, root)
+      results.withdraw(root.parent)
     reuse = Reuse(has_reported=results.exist_in(root.parent))
     runs, errors = _train(runs, root, jobs, task, reuse)
     return results.write(runs, grid, root.parent, errors)

@@ -301,11 +301,11 @@ def _execute(
         'all scenarios keep the winners of the first, as in the stored table; pass'
         ' each_scenario=True (--each_scenario) to tune each of them',
       )
-    if (
-      retrain
-    ):  # All are moved at once, so that an interrupt leaves none stale.
+    if retrain:
+      # All are moved at once, so that an interrupt leaves none stale.
       for folder in sorted(root.iterdir()):
         running.move_aside(folder)
+      results.withdraw(root.parent)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
     found = _report_all(_search_all(call, own, rounds), rounds)
     compared = tuned.Comparison(

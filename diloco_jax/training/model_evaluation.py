@@ -46,14 +46,18 @@ FindLeases = Callable[[int | None], tuple[Sequence[Lease], int]]
 
 
 def _from_batch(
-  task: entry.HasBatches, lease: Lease, number: int
+  task: entry.HasBatches, lease: Lease, number: int, *, is_final: bool
 ) -> Iterator[PyTree]:
-  """Yields the batches from this one on, or else from the first."""
+  """Yields the batches from this one on, or else from the first.
+
+  A loader without a `position` may seek by reading all earlier batches, which would take
+  too long in each periodic evaluation.
+  """
   batches = entry.training(task, lease)
   if (first := next(batches, None)) is None:
     return
   later: Iterator[PyTree] = iter(())
-  if number:
+  if number and (is_final or hasattr(batches, 'position')):
     lease = lease._replace(begin=number * validation.rows(first))
     with contextlib.suppress(Exception):  # Its data may end earlier.
       found = entry.training(task, lease, skips=False)
@@ -64,17 +68,20 @@ def _from_batch(
 
 
 def _in_turn(
-  task: entry.HasBatches, leases: Sequence[Lease], end: int, most: int
+  task: entry.HasBatches, leases: Sequence[Lease], end: int, *, is_final: bool
 ) -> Iterator[tuple[int, PyTree]]:
-  """Yields up to `most` numbered batches, for which the leases take turns.
+  """Yields numbered batches, for which the leases take turns.
 
   They are the last before each lease's batch `end`. Their number does not depend on
   which leases can be read, so the processes of one mesh run the same programs.
   """
+  most = STATE_BATCHES if is_final else 0
   wanted = max(running_statistics.FEW_BATCHES, min(most, end * len(leases)))
   each = math.ceil(wanted / len(leases))
   count = each * len(leases)
-  of = functools.partial(_from_batch, task, number=max(0, end - each))
+  of = functools.partial(
+    _from_batch, task, number=max(0, end - each), is_final=is_final
+  )
   waiting = collections.deque(map(of, leases))
   number, errors = 0, []
   while waiting and number < count:
@@ -254,6 +261,11 @@ class ModelEvaluation:
       except Exception:  # Evaluation may need fields that only test data has.
         return math.nan
 
+    def held_out() -> Iterator[tuple[int, PyTree]]:
+      with contextlib.suppress(Exception):  # The evaluation reports the cause.
+        batches = enumerate(entry.held_out(self._model.task))
+        yield from itertools.islice(batches, running_statistics.FEW_BATCHES)
+
     put, trained = self._model.put_state, None
     if (found := find_trained()) is not None:
       mean = find_mean()
@@ -263,13 +275,15 @@ class ModelEvaluation:
         params,
         evaluate,
         mean if mean is None else put(mean),
+        held_out,
       )
-    most = STATE_BATCHES if occasion.is_final else 0
     leases, end = self._state_leases(occasion.step)
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._model.init_state(),
-      functools.partial(_in_turn, self._model.task, leases, end, most),
+      functools.partial(
+        _in_turn, self._model.task, leases, end, is_final=occasion.is_final
+      ),
       trained,
     )
 

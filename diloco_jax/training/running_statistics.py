@@ -58,6 +58,8 @@ class Trained(NamedTuple):
   # Returns the loss of a state on a batch in evaluation mode, or NaN.
   evaluate: Callable[[PyTree, PyTree], float] = lambda *_: math.nan
   mean: PyTree = None  # Of the states of all islands, if it is known.
+  # Returns the batches of the comparison if `evaluate` accepts no training batch.
+  held_out: Callable[[], Iterable[PyTree]] = tuple
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -310,17 +312,19 @@ def _better(
   evaluate: Callable[[PyTree, PyTree], float],
   states: tuple[PyTree, PyTree],
   batches: Iterable[PyTree],
+  otherwise: Callable[[], Iterable[PyTree]] | None = None,
 ) -> PyTree:
   """Returns the state that is better on most batches, or else on average.
 
-  Without a finite loss, it returns the first, and for equal ones the second.
+  Without a finite loss, also on the batches of `otherwise`, it returns the first. For
+  equal losses, it returns the second.
   """
   found = [[evaluate(state, batch) for state in states] for batch in batches]
   losses = np.array(found).reshape(-1, 2)
   is_finite = np.isfinite(losses)
   losses = np.where(is_finite, losses, np.inf)[is_finite.any(axis=1)]
   if not len(losses):
-    return states[0]
+    return _better(evaluate, states, otherwise()) if otherwise else states[0]
   for own, other in (0, 1), (1, 0):
     if np.mean(losses[:, own] < losses[:, other]) >= _MOST:
       return states[own]
@@ -398,4 +402,4 @@ def settled(
   averaged = _mixed(state, mean, momenta)
   if not _change(averaged, _mixed(state, initial, momenta)):
     return state  # No island has taken a step.
-  return _better(trained.evaluate, (averaged, state), read())
+  return _better(trained.evaluate, (averaged, state), read(), trained.held_out)

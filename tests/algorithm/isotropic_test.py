@@ -73,3 +73,10 @@ def test_a_convolution_kernel_is_one_matrix():
 def test_a_slice_of_an_embedding_approximates_the_whole():
   x = decaying(4096, 16)
   assert error(merged(x[1::4]), reference(x)[1::4]) < 0.1
+
+
+def test_the_rounding_of_parameters_does_not_shrink_a_step_of_rank_one():
+  rng = np.random.default_rng(0)
+  anchor = rng.standard_normal((48, 48), np.float32)
+  step = np.float32(1e-4 * np.outer(*rng.normal(size=(2, 48))))
+  assert error(merged(anchor - (anchor - step)), merged(step)) < 0.01

@@ -1,5 +1,6 @@
 """The default learning rates fit the model and its start, and chosen ones stay."""
 
+import dataclasses
 import functools
 import json
 import pickle
@@ -10,6 +11,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import methods
 from diloco_jax.config import conversion
 from diloco_jax.config import method as method_lib
+from diloco_jax.config import resume
 from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config.builtin import pretrain_tiny
@@ -122,3 +124,32 @@ def test_a_run_passes_its_rate_on(tmp_path, before):
 def test_a_resolved_config_can_be_edited_again():
   run = resolved({'method': 'diloco'} | WIDE)
   assert rate(config_lib.resolve(conversion.editable(run))) == rate(run)
+  large = {'model.width': 96, 'data.batch': 64, 'data.sequence': 128}
+  run = resolved(large, quickstart.get_config)
+  assert rate(config_lib.resolve(conversion.editable(run))) == 0.0084
+
+
+def test_a_rate_that_is_replaced_in_a_resolved_config_is_chosen():
+  run, stored = resolved(WIDE), resolved({})
+  assert rate(resume.continued(run, stored)) == rate(stored)
+  run = dataclasses.replace(run, inner=dataclasses.replace(run.inner, lr=0.3))
+  assert run.inner.lr_reason == 'chosen'
+  assert rate(resume.continued(run, stored)) == 0.3
+  assert rate(config_lib.resolve(conversion.editable(run))) == 0.3
+
+
+def test_a_shipped_config_resumes_with_the_stored_rate(tmp_path):
+  make = quickstart.get_config
+  serialization.save(resolved({'inner.lr': 0.001}, make), tmp_path)
+  assert rate(resolved({}, make, tmp_path)) == 0.001
+
+
+@pytest.mark.parametrize('is_published', [False, True])
+def test_the_first_model_of_a_chain_decides(tmp_path, pretrained, is_published):
+  start = pretrained if is_published else {}
+  for name in 'first', 'second':
+    (folder := tmp_path / name).mkdir()
+    serialization.save(resolved(start), folder)
+    start = {'init_from': str(folder)}
+  found = resolved(start | {'inner.optimizer': 'muon'}).inner.muon_lr
+  assert found == (0.00048 if is_published else 0.02)

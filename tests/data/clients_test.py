@@ -229,3 +229,15 @@ def test_an_extended_run_begins_with_new_rounds(method, tmp_path):
       Tally, config, 'threads', tmp_path, method=method, callback=seen
     )
   assert len(seen) > 12 and [x for x in seen if len(x) > 1] == []
+
+
+def test_a_phase_shifts_the_rounds_and_draws_other_clients():
+  shifted = clients(10**6, begin=1)
+  shifted.phase = 1
+  drawn, _ = rounds(shifted, 5)
+  assert (drawn == drawn[:, :1]).all()
+  assert not set(drawn.flat) & set(rounds(clients(10**6), 6)[0].flat)
+
+
+def test_a_round_of_very_many_steps_needs_little_memory():
+  assert len(next(clients(steps=10**12))['row']) == BATCH

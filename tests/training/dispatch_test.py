@@ -95,3 +95,18 @@ def test_an_evaluation_compiles_before_it_takes_the_lock(monkeypatch, caplog):
   with jax.log_compiles():
     assert np.isfinite(trainer.evaluate(params, [batch(0)])['loss'])
   assert not compiled
+
+
+@pytest.mark.parametrize('is_first', [True, False])
+def test_a_first_execution_on_a_gpu_runs_alone(monkeypatch, is_first):
+  mesh, events = jax.sharding.Mesh(jax.devices()[:1], 'x'), []
+
+  def step():
+    events.append('dispatch')
+    return None, 'own'
+
+  monkeypatch.setattr(xla, 'platform', lambda mesh: 'gpu')
+  monkeypatch.setattr(xla, '_newest_results', {jax.devices()[0]: 'other'})
+  monkeypatch.setattr(jax, 'block_until_ready', events.append)
+  xla.run_step(mesh, step, is_first=is_first)
+  assert events == (['other', 'dispatch', 'own'] if is_first else ['dispatch'])

@@ -57,6 +57,28 @@ def test_decay_all_reaches_every_tensor_with_the_same_state(name):
   assert states[0] == states[1]
 
 
+@pytest.mark.parametrize(
+  ('matrices', 'others'),
+  [
+    (
+      {'fc/weight': (8, 8), 'lm_head': (8, 9)},
+      {'wte/weight': (9, 8), 'wpe/weight': (4, 8)},
+    ),
+    ({'layers/mlp': (3, 8, 8)}, {'layers/pre': (3, 8)}),
+    ({'w': (3, 8, 8)}, {'ln_1': (3, 8), 'b1': (3, 8)}),
+    ({'wq': (32, 4, 8), 'w1': (32, 64)}, {}),
+    ({'moe/w': (4, 8, 8), 'moe/router': (4, 8)}, {}),
+  ],
+)
+def test_only_matrices_other_than_embeddings_decay(matrices, others):
+  params = {k: np.ones(x, np.float32) for k, x in (matrices | others).items()}
+  tx = inner_optimizer(InnerOptions())
+  updates, _ = tx.update(
+    jax.tree.map(np.zeros_like, params), tx.init(params), params
+  )
+  assert {k for k, x in updates.items() if x.any()} == matrices.keys()
+
+
 def test_muon_takes_only_the_hidden_matrices_of_the_transformer():
   options = ModelOptions(depth=1, experts=4, tie_embeddings=False)
   model = nnx.eval_shape(lambda: Transformer(options, nnx.Rngs(0)))

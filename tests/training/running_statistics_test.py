@@ -7,6 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diloco_jax.data import samples
+from diloco_jax.data import sources
 from diloco_jax.data.samples import Lease
 from diloco_jax.training import model_evaluation
 from diloco_jax.training import running_statistics
@@ -117,7 +119,7 @@ def test_every_island_supplies_as_many_batches(islands):
       return itertools.repeat(np.int32([lease.lane]))
 
   leases = [Lease(k, islands, 0, -1) for k in range(islands)]
-  found = model_evaluation._in_turn(Task(), leases, 0, 0)
+  found = model_evaluation._in_turn(Task(), leases, 0, is_final=False)
   read = [int(x[0]) for _, x in found]
   assert len(read) >= 50 and set(np.bincount(read)) == {len(read) // islands}
 
@@ -133,18 +135,34 @@ class Counting:
     return (np.full(4, k) for k in range(first, self.length))
 
 
+class Positioned:
+  def batches(self, split, lease):
+    rows = sources.Arrays(x=np.arange(20_000))
+    return samples.Batches(rows, 4, lease, 0)
+
+
+def test_a_periodic_evaluation_seeks_in_a_loader_with_a_position():
+  whole = Lease(0, 1, 0, -1)
+  found = model_evaluation._in_turn(Positioned(), [whole], 99, is_final=False)
+  wanted = itertools.islice(Positioned().batches('train', whole), 49, 99)
+  np.testing.assert_equal([x for _, x in found], list(wanted))
+
+
 @pytest.mark.parametrize(
-  ('task', 'end', 'most', 'expected'),
+  ('task', 'end', 'is_final', 'expected'),
   [
-    (Counting(True), 5000, 800, range(4200, 5000)),
-    (Counting(True), 5000, 0, range(4950, 5000)),
-    (Counting(True), 96, 800, range(96)),
-    (Counting(False), 5000, 800, range(800)),
-    (Counting(True, 900), 5000, 800, range(800)),
+    (Counting(True), 5000, True, range(4200, 5000)),
+    (Counting(True), 5000, False, range(50)),
+    (Counting(True), 96, True, range(96)),
+    (Counting(False), 5000, True, range(800)),
+    (Counting(True, 900), 5000, True, range(800)),
   ],
 )
-def test_the_last_batches_are_read_if_the_task_seeks(task, end, most, expected):
-  found = model_evaluation._in_turn(task, [Lease(0, 1, 0, -1)], end, most)
+def test_the_last_batches_are_read_if_the_task_seeks(
+  task, end, is_final, expected
+):
+  leases = [Lease(0, 1, 0, -1)]
+  found = model_evaluation._in_turn(task, leases, end, is_final=is_final)
   assert [x[0] for _, x in found] == list(expected)
 
 
@@ -160,6 +178,15 @@ def test_the_last_batches_are_read_if_the_task_seeks(task, end, most, expected):
 )
 def test_the_better_state(losses, winner):
   assert running_statistics._better(lambda k, x: x[k], (0, 1), losses) == winner
+
+
+def test_held_out_batches_decide_only_if_no_training_batch_has_a_loss():
+  def better(losses):
+    return running_statistics._better(
+      lambda k, x: x[k], (0, 1), losses, lambda: [(2, 1)]
+    )
+
+  assert (better([(np.nan, np.nan)]), better([(1, 2)])) == (1, 0)
 
 
 def test_the_islands_mean_follows_their_steps():

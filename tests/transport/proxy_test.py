@@ -13,6 +13,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.runtimes.roles import client
 from diloco_jax.transport import base
 from diloco_jax.transport import grpc
+from diloco_jax.transport import grpc_settings
 
 NAME = 'syncer.invalid:8476'  # Only the proxy knows where this is.
 
@@ -86,3 +87,16 @@ def test_a_proxy_that_would_not_be_used_is_refused(setting, cause, monkeypatch):
   with pytest.raises(UserError, match=cause) as caught:
     connects(NAME, setting)
   assert 'hunter2' not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+  ('entry', 'host', 'is_exempt'),
+  [
+    ('lab.invalid', 'a.lab.invalid', True),
+    ('lab.invalid', 'colab.invalid', False),
+    ('127.0.0.0/8', '127.1.2.3', True),
+    ('7.0.0.1', '127.0.0.1', False),
+  ],
+)
+def test_no_proxy_is_read_as_grpc_reads_it(entry, host, is_exempt):
+  assert grpc_settings._exempts(entry, host) == is_exempt

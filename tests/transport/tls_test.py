@@ -2,8 +2,10 @@
 
 import datetime
 import ipaddress
+import os
 import pathlib
 import threading
+from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
@@ -17,6 +19,7 @@ import grpc as grpc_library
 from diloco_jax.errors import UserError
 from diloco_jax.transport import base
 from diloco_jax.transport import grpc
+from diloco_jax.transport import grpc_settings
 from tests.transport import ends
 from tests.transport.grpc_case import GrpcCase
 
@@ -33,9 +36,9 @@ class Certificates:
     self._name = _name('authority')
     self.ca = self._write('ca', self._sign('authority', self._key, True))
 
-  def issue(self, name):
+  def issue(self, name, curve=ec.SECP256R1):
     """Paths of a certificate and its key."""
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(curve())
     secret = key.private_bytes(
       serialization.Encoding.PEM,
       serialization.PrivateFormat.PKCS8,
@@ -104,6 +107,22 @@ class TlsTest(GrpcCase):
     server = self.serve(tls_cert=self.cert, tls_key=self.key)
     client = self.connect(server.address, tls_ca=self.certificates.ca)
     self.exchange(server, client)
+
+  def test_a_key_that_grpc_cannot_sign_with_is_refused(self):
+    cert, key = self.certificates.issue('other', ec.SECP521R1)
+    with self.assertRaisesRegex(UserError, 'P-256 or P-384'):
+      self.serve(tls_cert=cert, tls_key=key)
+
+  def test_the_machines_authorities_are_trusted(self):
+    server = self.serve(tls_cert=self.cert, tls_key=self.key)
+    with mock.patch.dict(os.environ, SSL_CERT_FILE=self.certificates.ca):
+      os.environ.pop('GRPC_DEFAULT_SSL_ROOTS_FILE_PATH', None)
+      options = base.TransportOptions()
+      credentials = grpc_settings.client_credentials(
+        options, ends.TOKEN, base.Trust('', '')
+      )
+    self.raw(server, credentials=credentials)
+    ends.one(server, base.PeerUp)
 
   def test_the_token_alone_gives_tls(self):
     server = self.serve()

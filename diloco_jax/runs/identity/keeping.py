@@ -33,9 +33,11 @@ def _todays_reading(
   last = newest.last_decisions(workdir)
   own_steps = [step for _, step in last.get('merge', {}).get('steps', ())]
   length = max([last.get('exported', {}).get('global_step', 0), *own_steps])
-  run, loss, found = work.run, None, []
+  earlier = (y for x in stored.stages[-1:] for y in record.readings(workdir, x))
+  loss = next((x.loss for x in earlier if x.loss), None)
+  run, found = work.run, []
   if not work_lib.is_built_in(work.task):
-    with contextlib.suppress(Exception):  # The comparison reports the cause.
+    with contextlib.suppress(Exception):  # The earlier one then stands.
       loss = 0, work.loss(0)
   if Reader(work.task).pipeline or work_lib.data_version(work.task) is not None:
     return record.Reading(loss, [], is_whole=True)

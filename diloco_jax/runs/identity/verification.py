@@ -282,7 +282,11 @@ def compare(
   if losses:
     comparison.loss(*losses[0])
   elif not work_lib.is_built_in(work.task):
-    verdict.unknown.append(f'{work_lib.LOSS} was not recorded')
+    cause = 'cannot be traced'  # Its waiver ends when the data is back.
+    with contextlib.suppress(Exception):
+      work.loss(0)
+      cause = 'was not recorded'
+    verdict.unknown.append(f'{work_lib.LOSS} {cause}')
   comparison.data(read, whole=whole)
   verdict.unknown += _gaps(work, workdir, stored)
   verdict.unknown = [x for x in verdict.unknown if x not in stage.waived]

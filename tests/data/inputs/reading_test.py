@@ -6,6 +6,7 @@ import gzip
 import io
 import json
 import lzma
+import struct
 import sys
 import types
 
@@ -57,6 +58,10 @@ def llm_c(magic, version, ids):
   header = np.zeros(256, '<i4')
   header[:3] = magic, version, len(ids)
   return header.tobytes() + ids.tobytes()
+
+
+def lit_gpt(code, ids):
+  return struct.pack('<7sQBQ', b'LITPKDS', 1, code, len(ids)) + ids.tobytes()
 
 
 def documents(path, field='', **options):
@@ -184,8 +189,10 @@ SMALL, LARGE = np.arange(60) % 27, np.arange(60) * 2000
     ('a.bin', llm_c(20240520, 1, SMALL.astype('<u2')), SMALL),
     ('a.bin', llm_c(20240801, 7, LARGE.astype('<u4')), LARGE),
     ('a.npy', npy(LARGE.astype('>i4').reshape(6, 10)), LARGE),
+    ('a.bin', lit_gpt(8, SMALL.astype('<u2')), SMALL),
+    ('a.bin', lit_gpt(4, LARGE.astype('<i4')), LARGE),
   ],
-  ids=range(9),
+  ids=range(11),
 )
 def test_token_files(write, name, data, ids):
   (source,) = inputs.find(str(write(name, data))).train
@@ -195,6 +202,15 @@ def test_token_files(write, name, data, ids):
   (packed,) = inputs.find(str(write(f'{name}.xz', lzma.compress(data)))).train
   assert inputs.token_file(packed) is None
   assert list(np.concatenate(list(inputs.read(packed)))) == list(ids)
+
+
+@pytest.mark.parametrize('items', [1, 200, 50_000])
+def test_a_chunk_of_litdata_is_refused(write, items):
+  ids = np.arange(20 * items, dtype='<i4')
+  offsets = 4 * (items + 2) + 80 * np.arange(items + 1)
+  header = np.array([items, *offsets], '<u4').tobytes()
+  with pytest.raises(UserError, match='litdata'):
+    documents(write('chunk-0-0.bin', header + ids.tobytes()))
 
 
 BAD = {

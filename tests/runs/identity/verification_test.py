@@ -599,3 +599,28 @@ def test_islands_in_processes_record_their_batches(tmp_path):
     assert (
       done.returncode == code and said in text and 'comparison' not in text
     ), text
+
+
+@pytest.mark.parametrize('has_record', [True, False])
+def test_keeping_without_the_data_does_not_waive_the_loss(tmp_path, has_record):
+  class Missing(Task):
+    def batches(self, split, lease):
+      if split == 'train':
+        raise FileNotFoundError('train.npy')
+      return super().batches(split, lease)
+
+  class Edited(Task):
+    def loss(self, params, state, batch, key, train):
+      loss, rest = super().loss(params, state, batch, key, train)
+      return loss * (1 + train), rest
+
+  config = regression.config_of(SMALL)
+  diloco_jax.run(Task(), config, 'threads', tmp_path)
+  if not has_record:
+    shutil.rmtree(RunDir(tmp_path).work)
+  for keeps in True, False:
+    config.checkpoint.keep_unverified = keeps
+    diloco_jax.run(Missing(), config, 'threads', tmp_path)
+  cause = 'differs in the loss' if has_record else 'loss was not recorded'
+  with pytest.raises(UserError, match=cause):
+    diloco_jax.run(Edited(), config, 'threads', tmp_path)
