@@ -65,7 +65,9 @@ def test_a_byte_model_draws_an_end_token_beyond_the_bytes(tmp_path):
   diloco_jax.run(None, config, 'virtual', tmp_path / 'run')
   task, params = diloco_jax.load(tmp_path / 'run')
   assert (
-    task.sample(params, 12, jax.random.key(0), prompt='ab', temperature=0)
+    task.generate(
+      params, 'ab', 12, jax.random.key(0), temperature=0, stop_at_end=True
+    )
     == 'abcde'
   )
 

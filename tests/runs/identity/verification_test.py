@@ -603,24 +603,27 @@ def test_islands_in_processes_record_their_batches(tmp_path):
 
 @pytest.mark.parametrize('has_record', [True, False])
 def test_keeping_without_the_data_does_not_waive_the_loss(tmp_path, has_record):
-  class Missing(Task):
+  class Own(Task):
+    has_data, factor = True, 1
+
     def batches(self, split, lease):
-      if split == 'train':
+      if split == 'train' and not self.has_data:
         raise FileNotFoundError('train.npy')
       return super().batches(split, lease)
 
-  class Edited(Task):
     def loss(self, params, state, batch, key, train):
       loss, rest = super().loss(params, state, batch, key, train)
-      return loss * (1 + train), rest
+      return loss * (self.factor if train else 1), rest
 
-  config = regression.config_of(SMALL)
-  diloco_jax.run(Task(), config, 'threads', tmp_path)
+  task, config = Own(), regression.config_of(SMALL)
+  diloco_jax.run(task, config, 'threads', tmp_path)
   if not has_record:
     shutil.rmtree(RunDir(tmp_path).work)
+  task.has_data = False
   for keeps in True, False:
     config.checkpoint.keep_unverified = keeps
-    diloco_jax.run(Missing(), config, 'threads', tmp_path)
+    diloco_jax.run(task, config, 'threads', tmp_path)
+  task.has_data, task.factor = True, 2
   cause = 'differs in the loss' if has_record else 'loss was not recorded'
   with pytest.raises(UserError, match=cause):
-    diloco_jax.run(Edited(), config, 'threads', tmp_path)
+    diloco_jax.run(task, config, 'threads', tmp_path)
