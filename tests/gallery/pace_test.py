@@ -134,11 +134,13 @@ def test_the_simulator_finds_no_fault_in_500_seeds():
   check_seeds(*releases.seeds('pace', 1), 500)
 
 
-def stored(folder, steps):
+def stored(folder, steps, keeps=False):
   """Trains a run and a sweep beside a straggler, and returns the sweep's rows."""
   settings = {'launch.unequal': '1.launch.speed=0.25', 'sync.period': 4}
   config = regression.config_of(PUBLISHED | settings | {'steps': 16})
   config.task = 'tests.comparisons.regression:Task'
+  if keeps:
+    config.checkpoint.keep_unverified = True
   grid = {'method': ['decoupled_diloco', 'fedbuff']}
   rows = diloco_jax.sweep(config, f'{folder}/sweep', grid=grid, baseline=False)
   config.steps, config.inner.total_steps = steps, 32
@@ -155,7 +157,7 @@ def test_stored_runs_and_sweeps_keep_their_results_and_resume_at_todays_pace(
   before = releases.call(LAST_WITHOUT, stored, str(tmp_path), 16)
   capfd.readouterr()
   for steps in 16, 32:
-    assert [list(x) for x in stored(tmp_path, steps)] == before
+    assert [list(x) for x in stored(tmp_path, steps, True)] == before
   assert '2 of 2 runs are finished' in ''.join(capfd.readouterr())
   assert serialization.load(tmp_path / 'run').sync.pace == 'quorum'
   changes = json.loads(pathlib.Path(tmp_path, 'run/config.json').read_text())

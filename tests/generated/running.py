@@ -189,7 +189,8 @@ def _verdicts(program, workdir):
   def differences():
     work = Work(run, diloco_jax.make_task(run))
     verdict = verification.compare(work, workdir)
-    return verdict.changed + verdict.random
+    random = [x for x in verdict.undeclared.values() if 'each time' in x]
+    return verdict.changed + random
 
   if program['config']:
     return {'same': differences()}

@@ -265,7 +265,9 @@ def _compare_resumed(checked: Checked, memory: Memory | None) -> int:
   planned, task, workdir, _, _, opening, _ = checked
   run, exported = planned.run, keeping.exported_step(workdir)
   step = changes.position(planned, workdir, memory)[1]
-  step = max(step, int(exported) if exported < math.inf else 0)
+  # The user deletes the model to go back to an older checkpoint.
+  if exported < math.inf and RunDir(workdir).model.exists():
+    step = max(step, int(exported))
   if opening is None:
     return step
   stored = record.read(workdir)
