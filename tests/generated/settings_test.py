@@ -186,7 +186,8 @@ def _everything(result, folder, runtime):
   noise = NOISE if runtime == 'virtual' else f'{NOISE}|{REAL_TIME}'
   return {
     'files': {
-      re.sub(r'/[0-9a-f]{32}|/[0-9_]{19}.*|streams_.*', '', x) for x in names
+      re.sub(r'/[0-9a-f]{32}|/[0-9_]{19}.*|/[0-9a-f]{8}_.*', '', x)
+      for x in names
     },
     'curve': [x['eval_loss'] for x in rows if 'eval_loss' in x],
   } | {
