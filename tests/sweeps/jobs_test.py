@@ -81,6 +81,7 @@ def test_each_run_with_user_code_has_a_new_process(tmp_path):
   runs = design.runs(configured(Counting), {}, {}, [0], baseline=False)
   with running.JobProcesses() as processes:
     for root in tmp_path / 'first/runs', tmp_path / 'second/runs':
+      root.mkdir(parents=True)
       assert not running.train_all(
         runs, root, 2, None, 'runs', Reuse(has_reported=False), processes
       )
