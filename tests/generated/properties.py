@@ -125,6 +125,9 @@ def the_loaded_model_is_as_good_as_the_trained_one(program, results):
     )
     if is_learned and is_alone and _corrupt(program):
       return None  # No island has a healthy state.
+    if settings['task_args'].get('norm') == 'debiased' and _corrupt(program):
+      # A corrected average stays as an island has it, as in an ordinary loop.
+      return max(2 * x['trained_loss'] + 0.05, x.get('own_loss', 0))
     return 2 * x['trained_loss'] + 0.05
 
   yield from _beyond(bound, program, results)
