@@ -180,13 +180,14 @@ def of_config(
     origin: What the run starts from.
   """
   kinds = _of_config(flat)
-  has_model = bool(origin.stored or origin.source)
+  has_model = bool(flat['init_from'] or flat['branch_from'])
   defaults = {}
   for path in PATHS:
     is_narrower = shipped.get(path) is False and kinds.get(path) is Rate.ADAMW
+    had_other = origin.stored.get(path, flat[path]) != flat[path]
     if flat[path] is None:
       defaults[path] = cast(float, _DECLARED[path].fallback)
-    elif path in shipped and (has_model or is_narrower):
+    elif path in shipped and (has_model or is_narrower or had_other):
       defaults[path] = flat[path]
   if not kinds:  # The user's optimizer may read either.
     if origin.stored.get('inner.optimizer') != flat['inner.optimizer']:
