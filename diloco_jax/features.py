@@ -16,7 +16,7 @@ MODULES = {
   'bucket_tokens': 'bucket.tokens',
   'bucket_writing': 'bucket.writing',
   # Connections between processes.
-  'client': 'runtimes.roles.client',
+  'client': 'roles.client',
   'listening': 'runs.directory.listening',
   # Built-in and pretrained models.
   'architecture': 'models.pretrained.architecture',
@@ -66,8 +66,8 @@ if TYPE_CHECKING:
   from diloco_jax.models.pretrained import peft_format as peft_format
   from diloco_jax.models.pretrained import untrained as untrained
   from diloco_jax.models.pretrained import weights as weights
+  from diloco_jax.roles import client as client
   from diloco_jax.runs.directory import listening as listening
-  from diloco_jax.runtimes.roles import client as client
   from diloco_jax.tasks import text as text_task
 else:
 

@@ -34,6 +34,7 @@ from diloco_jax.config import serialization
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles.multihost import Seat
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
@@ -45,7 +46,6 @@ from diloco_jax.runtimes.one_program import method
 from diloco_jax.runtimes.one_program.batches import Batches
 from diloco_jax.runtimes.one_program.program import Carry
 from diloco_jax.runtimes.one_program.program import Program
-from diloco_jax.runtimes.roles.multihost import Seat
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import inner_optimizer
 from diloco_jax.training import sharding

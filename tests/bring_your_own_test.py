@@ -14,9 +14,9 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.host.clock import RealClock
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import grpc
 from experiments import in_process
 from tests import run_folder

@@ -23,7 +23,7 @@ def start(
 
 
 def monitored(args: flags.FlagValues, command: Callable[[], int]) -> int:
-  from diloco_jax.runtimes.status import serving as status_lib
+  from diloco_jax.status import serving as status_lib
 
   is_first = 'rank' not in args or not args.rank
   is_shown = is_first and args.config and args.workdir

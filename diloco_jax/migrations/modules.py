@@ -14,10 +14,10 @@ _PACKAGES = {
   'launch.exchange': 'runs.method',
   'launch.one_program': 'runtimes.one_program',
   'launch.planner': 'planner',
-  'launch.roles': 'runtimes.roles',
+  'launch.roles': 'roles',
   'launch.rundir': 'runs.directory',
   'launch.saved_models': 'runs.saved_models',
-  'launch.sites': 'runtimes.sites',
+  'launch.sites': 'sites',
   'launch.sweeps': 'sweeps',
   'runtime': 'host',
 }

@@ -31,19 +31,19 @@ from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runs.memory import virtual_memory
-from diloco_jax.runs.memory.tpu_compiler import Compiled
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method import outer_rows
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import platforms
 from diloco_jax.training import topologies
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training import utilization
 from diloco_jax.training import validation
 from diloco_jax.training.flops import count as flops
 from diloco_jax.training.sharding import whole_bytes
+from diloco_jax.training.tpu_compiler import Compiled
 from diloco_jax.training.trainer import Trainer
 
 Parts = dict[str, int]  # bytes by what they are for

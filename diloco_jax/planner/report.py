@@ -21,9 +21,9 @@ from diloco_jax.planner.estimate import Parts
 from diloco_jax.planner.estimate import Plan
 from diloco_jax.runs.memory import device_memory
 from diloco_jax.runs.memory import virtual_memory
-from diloco_jax.runs.memory.tpu_compiler import Compiled
 from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
+from diloco_jax.training.tpu_compiler import Compiled
 
 _PREFIXES = ((1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k'))
 _SMALL_BYTES = 100 << 20

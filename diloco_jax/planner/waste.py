@@ -16,8 +16,8 @@ from diloco_jax.planner import fitting
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runs import assembly
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.tasks.base import Task
+from diloco_jax.training import tpu_compiler
 
 Settings = dict[str, bool | int | str]  # By dotted path.
 # The bytes of one chip at its worst moment, or None if the step cannot run.

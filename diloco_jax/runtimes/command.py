@@ -10,6 +10,7 @@ import jax
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
 from diloco_jax.host import accelerators
+from diloco_jax.roles import process
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes import running
 from diloco_jax.runtimes.execution import Execution
@@ -17,8 +18,7 @@ from diloco_jax.runtimes.processes import gpu_host
 from diloco_jax.runtimes.processes import hosts as hosts_lib
 from diloco_jax.runtimes.processes import ray_hosts
 from diloco_jax.runtimes.processes import runtime as processes
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.status import serving
+from diloco_jax.status import serving
 from diloco_jax.telemetry import logs
 from diloco_jax.training import platforms
 

@@ -29,6 +29,7 @@ from diloco_jax.host import compile_cache
 from diloco_jax.host import per_run
 from diloco_jax.host import restoring
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs import monitoring
@@ -36,7 +37,6 @@ from diloco_jax.runs.directory import prepare
 from diloco_jax.runs.directory import report
 from diloco_jax.runs.directory import results
 from diloco_jax.runs.saved_models import tensor_list
-from diloco_jax.runtimes.roles import process
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs

@@ -21,11 +21,11 @@ from diloco_jax.host import releasing
 from diloco_jax.host.fs import locations
 from diloco_jax.outer_options import OuterRuleOptions
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import process
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.directory.results import RunResult
 from diloco_jax.runtimes import execution
-from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import platforms

@@ -222,7 +222,7 @@ def _attempt_apart[Item, Result](
   """Like `_attempt`. SIGTERM lets the run save, and then ends only this process."""
   if cores:
     os.sched_setaffinity(0, cores)
-  from diloco_jax.runtimes.roles import process  # JAX must see those cores.
+  from diloco_jax.roles import process  # JAX must see those cores.
 
   signal.signal(signal.SIGINT, _first_sigint_handler())
   try:

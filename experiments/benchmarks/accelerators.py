@@ -45,8 +45,8 @@ def compiled_case(name):
   from diloco_jax.planner import estimate
   from diloco_jax.planner import gpu_compiler
   from diloco_jax.runs.memory import device_memory
-  from diloco_jax.runs.memory import tpu_compiler
   from diloco_jax.storage import named
+  from diloco_jax.training import tpu_compiler
 
   topology, settings = COMPILED[name]
   config = lm_1b_gpu.get_config()

@@ -24,14 +24,14 @@ from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
 from diloco_jax.config.builtin import tiny
 from diloco_jax.protocol import messages
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import prepare
-from diloco_jax.runtimes.roles import recorder
-from diloco_jax.runtimes.sites.reported_metrics import ReportedMetrics
+from diloco_jax.sites.reported_metrics import ReportedMetrics
 from diloco_jax.storage import parameters
 from diloco_jax.syncer import snapshots
 from diloco_jax.telemetry import jsonl

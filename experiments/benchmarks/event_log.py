@@ -19,8 +19,8 @@ import time
 
 from diloco_jax import config
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.event_log import tape_records

@@ -30,7 +30,7 @@ def process(rank: int, coordinator: str, mib: int, rounds: int) -> None:
   import numpy as np
 
   from diloco_jax.island.multihost import group
-  from diloco_jax.runtimes.roles import multihost
+  from diloco_jax.roles import multihost
   from diloco_jax.training import local_shards
 
   peers = multihost.gather(multihost.Seat(rank, 2, coordinator), 'bench')

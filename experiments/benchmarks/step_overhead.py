@@ -85,9 +85,9 @@ def measure(
 
   from diloco_jax.config import serialization
   from diloco_jax.data.samples import Lease
+  from diloco_jax.roles import client
   from diloco_jax.runs import assembly
   from diloco_jax.runs.directory import discovery
-  from diloco_jax.runtimes.roles import client
 
   with tempfile.TemporaryDirectory() as folder:
     workdir = pathlib.Path(folder) / 'run'

@@ -14,8 +14,8 @@ import sys
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
-from diloco_jax.runtimes.status import dashboard  # noqa: E402
-from diloco_jax.runtimes.status import server  # noqa: E402
+from diloco_jax.status import dashboard  # noqa: E402
+from diloco_jax.status import server  # noqa: E402
 from experiments.status import browser  # noqa: E402
 
 

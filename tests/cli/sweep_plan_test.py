@@ -12,8 +12,8 @@ from diloco_jax.planner import estimate
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.planner import virtual_time
 from diloco_jax.runs import assembly
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.telemetry.analysis import overview
+from diloco_jax.training import tpu_compiler
 from tests.sweeps import sweep_test
 from tests.training import optimizer_state_test as line
 

@@ -3,7 +3,7 @@
 from absl.testing import absltest
 
 from diloco_jax.config.schema import RestartOptions
-from diloco_jax.runtimes.roles.backoff import Restarts
+from diloco_jax.roles.backoff import Restarts
 
 OPTIONS = RestartOptions(
   backoff_first_s=1.0, backoff_max_s=5.0, forgive_s=60.0, tries_max=4

@@ -12,9 +12,9 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.host import accelerators
+from diloco_jax.roles import multihost
 from diloco_jax.runtimes.processes import gpu_host
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import multihost
 from diloco_jax.training import platforms
 
 OLD, NEW = accelerators.MEMORY_VARIABLES

@@ -6,9 +6,9 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.config.schema import RestartOptions
+from diloco_jax.roles import backoff
 from diloco_jax.runtimes.processes import supervisor as supervisor_lib
 from diloco_jax.runtimes.processes.processes import Child
-from diloco_jax.runtimes.roles import backoff
 
 
 def outage(tmp_path, code, seconds, *, has_trained=True, islands=2, **restart):

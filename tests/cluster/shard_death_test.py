@@ -10,7 +10,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import algorithm as A
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.status import dashboard
 from diloco_jax.storage import named
 from tests.commands import train_test
 

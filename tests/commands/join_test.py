@@ -13,13 +13,13 @@ from diloco_jax.errors import UserError
 from diloco_jax.host.clock import RealClock
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.roles import client
+from diloco_jax.roles import island as island_role
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runtimes.processes import join
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles import island as island_role
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc
 from tests import run_folder

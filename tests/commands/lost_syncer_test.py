@@ -8,11 +8,11 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.evaluator import Evaluator
+from diloco_jax.roles import process
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.processes import join
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.process_table import EXIT_RESTART
 from diloco_jax.transport import grpc
 from tests import run_folder

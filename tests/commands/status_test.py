@@ -13,7 +13,7 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtimes.status import serving
+from diloco_jax.status import serving
 from tests.commands import train_test
 from tests.status import hostile
 from tests.telemetry import synthetic_run as synthetic

@@ -26,6 +26,7 @@ from diloco_jax.host.extensions import loader
 from diloco_jax.island.multihost import group
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
@@ -33,8 +34,7 @@ from diloco_jax.runs.directory import code
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.processes import join
-from diloco_jax.runtimes.roles.syncer import Syncer
-from diloco_jax.runtimes.status import serving as status
+from diloco_jax.status import serving as status
 from diloco_jax.transport import grpc
 
 pytestmark = pytest.mark.integration

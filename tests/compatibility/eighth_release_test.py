@@ -14,7 +14,7 @@ from diloco_jax.config import serialization
 from diloco_jax.host.fs import folders
 from diloco_jax.host.fs import locations
 from diloco_jax.island.exchange.owner import Exchange
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.status import dashboard
 from tests.compatibility import archives
 from tests.compatibility import fifth_release_test
 from tests.compatibility import fourth_release_test

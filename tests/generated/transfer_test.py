@@ -9,7 +9,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.errors import UserError
-from diloco_jax.runtimes.sites import versions
+from diloco_jax.sites import versions
 from tests.generated import settings
 
 pytestmark = pytest.mark.integration

@@ -11,7 +11,7 @@ import pytest
 
 from diloco_jax.host import threads
 from diloco_jax.host.restoring import restoring
-from diloco_jax.runtimes.roles import process
+from diloco_jax.roles import process
 from diloco_jax.telemetry import logs
 from tests.runtimes.endings.probe import nothing_left
 
@@ -59,7 +59,7 @@ def test_a_late_signal_does_not_change_the_exit_code_of_a_command():
 import atexit, signal
 from diloco_jax.host.restoring import restoring
 from diloco_jax.host import exiting
-from diloco_jax.runtimes.roles import process
+from diloco_jax.roles import process
 @restoring()
 def main():
   process.on_signals(print)

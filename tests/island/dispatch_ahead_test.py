@@ -15,10 +15,10 @@ from diloco_jax.host.clock import RealClock
 from diloco_jax.island import hook
 from diloco_jax.island import inflight
 from diloco_jax.protocol.settings import Settings
+from diloco_jax.roles import client
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess
 from tests import run_folder

@@ -8,10 +8,10 @@ from absl.testing import absltest
 import pytest
 
 from diloco_jax.errors import UserError
+from diloco_jax.roles import process
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runtimes.processes import child as role
-from diloco_jax.runtimes.roles import process
 
 
 class SignalsTest(absltest.TestCase):

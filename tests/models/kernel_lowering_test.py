@@ -16,11 +16,11 @@ from diloco_jax.config import files
 from diloco_jax.data.options import MaskedDataOptions
 from diloco_jax.models.options import ModelOptions
 from diloco_jax.planner import estimate
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.tasks.masked_language_model import MaskedLanguageModelTask
 from diloco_jax.training import sharding
 from diloco_jax.training import topologies
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training.inner_optimizer import InnerOptions
 from diloco_jax.training.trainer import Trainer
 from tests.models import meshes

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from diloco_jax.errors import UserError
+from diloco_jax.roles import syncer
 from diloco_jax.runs.method import callbacks
-from diloco_jax.runtimes.roles import syncer
 from tests.own_methods import parts
 
 pytestmark = pytest.mark.integration

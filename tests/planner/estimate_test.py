@@ -19,8 +19,8 @@ from diloco_jax.planner import estimate
 from diloco_jax.planner import footprint
 from diloco_jax.planner import report
 from diloco_jax.runs import assembly
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.training import topologies
+from diloco_jax.training import tpu_compiler
 
 
 def resolve(**paths):

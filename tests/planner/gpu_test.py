@@ -20,8 +20,8 @@ from diloco_jax.planner import gpu_compiler
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.training import topologies
+from diloco_jax.training import tpu_compiler
 
 pytestmark = pytest.mark.integration
 

@@ -26,7 +26,7 @@ import tokenizers
 datasets = pytest.importorskip('datasets')
 
 from diloco_jax.errors import UserError  # noqa: E402
-from diloco_jax.runtimes.roles import evaluator  # noqa: E402
+from diloco_jax.roles import evaluator  # noqa: E402
 from experiments.studies.published import page  # noqa: E402
 from experiments.studies.published import rows as rows_lib  # noqa: E402
 from experiments.studies.published import run  # noqa: E402

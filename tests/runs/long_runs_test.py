@@ -19,9 +19,9 @@ from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import report
 from diloco_jax.runs.monitoring import summarizer
-from diloco_jax.runtimes.sites.reported_metrics import ReportedMetrics
-from diloco_jax.runtimes.status import dashboard
-from diloco_jax.runtimes.status import prometheus
+from diloco_jax.sites.reported_metrics import ReportedMetrics
+from diloco_jax.status import dashboard
+from diloco_jax.status import prometheus
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.analysis import summary

@@ -15,7 +15,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import errors
 from diloco_jax import main
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.status import dashboard
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.protocol.settings import Settings
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.status import dashboard
 from experiments import in_process
 from tests.training import optimizer_state_test as line
 

@@ -5,7 +5,7 @@ import dataclasses
 
 from diloco_jax.chaos import plan
 from diloco_jax.protocol import settings as settings_lib
-from diloco_jax.runtimes.roles import recorder
+from diloco_jax.roles import recorder
 from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.telemetry.analysis import totals

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from diloco_jax.runtimes.status import prometheus
+from diloco_jax.status import prometheus
 from tests.status import promtool
 
 # An hour of a healthy run, with one sample a minute.

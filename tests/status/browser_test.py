@@ -10,8 +10,8 @@ import sys
 from absl.testing import absltest
 import pytest
 
-from diloco_jax.runtimes.status import dashboard
-from diloco_jax.runtimes.status import server
+from diloco_jax.status import dashboard
+from diloco_jax.status import server
 from experiments.status import browser
 
 ROOT = pathlib.Path(__file__).parents[2]

@@ -8,8 +8,8 @@ from unittest import mock
 from absl.testing import absltest
 from absl.testing import parameterized
 
-from diloco_jax.runtimes.status import dashboard
-from diloco_jax.runtimes.status import prometheus
+from diloco_jax.status import dashboard
+from diloco_jax.status import prometheus
 from tests.telemetry import synthetic_run as synthetic
 
 

@@ -9,10 +9,10 @@ import urllib.request
 
 import pytest
 
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.status import serving
-from diloco_jax.runtimes.status.dashboard import Board
-from diloco_jax.runtimes.status.scrapes import Scrapes
+from diloco_jax.roles import process
+from diloco_jax.status import serving
+from diloco_jax.status.dashboard import Board
+from diloco_jax.status.scrapes import Scrapes
 
 
 def outcome_in(text):
@@ -66,9 +66,7 @@ def test_only_an_expected_scrape_is_waited_for(ages_s, wait_s, tmp_path):
   scrapes = Scrapes(tmp_path)
   for age_s in ages_s:
     scrapes.answered(-age_s)
-  with mock.patch(
-    'diloco_jax.runtimes.status.scrapes.time', monotonic=lambda: 0
-  ):
+  with mock.patch('diloco_jax.status.scrapes.time', monotonic=lambda: 0):
     assert scrapes.due_in_s() == wait_s
 
 

@@ -11,8 +11,8 @@ from absl.testing import absltest
 from absl.testing import parameterized
 import pytest
 
-from diloco_jax.runtimes.status import dashboard
-from diloco_jax.runtimes.status import server as server_lib
+from diloco_jax.status import dashboard
+from diloco_jax.status import server as server_lib
 from tests.status import hostile
 from tests.telemetry import synthetic_run as synthetic
 

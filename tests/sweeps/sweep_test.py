@@ -18,7 +18,7 @@ from diloco_jax.data import sources
 from diloco_jax.errors import UserError
 from diloco_jax.host import program_cache
 from diloco_jax.host import shared_cache
-from diloco_jax.runtimes.roles import process
+from diloco_jax.roles import process
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps import sweep as sweep_lib

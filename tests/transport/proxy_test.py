@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from diloco_jax.errors import UserError
-from diloco_jax.runtimes.roles import client
+from diloco_jax.roles import client
 from diloco_jax.transport import base
 from diloco_jax.transport import grpc
 from diloco_jax.transport import grpc_settings

@@ -14,8 +14,8 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.models.options import XLA
 from diloco_jax.planner import fitting
+from diloco_jax.roles import multihost
 from diloco_jax.runs.assembly import unused_settings
-from diloco_jax.runtimes.roles import multihost
 from diloco_jax.training import platforms
 from diloco_jax.training import utilization
 from diloco_jax.training import validation

@@ -14,7 +14,7 @@ import numpy as np
 
 from diloco_jax.cli.benchmarking import results
 from diloco_jax.cli.benchmarking import workload
-from diloco_jax.runs.memory import tpu_compiler
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training import utilization
 from diloco_jax.training import validation
 

@@ -15,9 +15,9 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.image_classification import ImageClassificationTask
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training.trainer import Trainer
 
 END_TOKEN = 0

@@ -25,6 +25,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.host.fs import locations
 from diloco_jax.migrations import readers
+from diloco_jax.roles import evaluator as evaluator_role
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs import loading
@@ -32,7 +33,6 @@ from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus import island_data
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.reader import Reader
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
 
 
 def evaluate(

@@ -19,8 +19,8 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
-from diloco_jax.runtimes.sites import advertising
-from diloco_jax.runtimes.sites import restoring
+from diloco_jax.sites import advertising
+from diloco_jax.sites import restoring
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants

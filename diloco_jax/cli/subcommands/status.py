@@ -8,7 +8,7 @@ from diloco_jax.host.fs import locations
 
 
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
-  from diloco_jax.runtimes.status import serving
+  from diloco_jax.status import serving
 
   fix = 'train and syncer serve the page themselves, and report reads a URL'
   locations.require_local(args.workdir, '--workdir', fix)

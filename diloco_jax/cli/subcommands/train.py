@@ -25,8 +25,8 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
 
 def _train_program(args: flags.FlagValues) -> int:
   """The processes meet first, because only one may restore a stored run."""
+  from diloco_jax.roles.multihost import Seat
   from diloco_jax.runtimes.one_program import command as train_program
-  from diloco_jax.runtimes.roles.multihost import Seat
 
   def resolve(folder: pathlib.Path | None) -> RunConfig:
     if folder is None:

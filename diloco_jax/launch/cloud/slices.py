@@ -10,7 +10,7 @@ from diloco_jax.launch.cloud import gcloud
 from diloco_jax.launch.cloud import services
 from diloco_jax.launch.cloud.commands import Commands
 from diloco_jax.launch.cloud.failures import say
-from diloco_jax.runtimes.roles import backoff
+from diloco_jax.roles import backoff
 
 # The states in which a slice, or a queued resource, does not recover by itself.
 GONE = ('PREEMPTED', 'TERMINATED', 'STOPPED', 'UNKNOWN')

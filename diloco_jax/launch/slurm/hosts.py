@@ -12,13 +12,13 @@ import time
 
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
+from diloco_jax.roles import multihost
 from diloco_jax.run_dir import island_name
 from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.processes.processes import EVALUATOR
 from diloco_jax.runtimes.processes.processes import ISLAND
 from diloco_jax.runtimes.processes.processes import SYNCER
 from diloco_jax.runtimes.processes.processes import last_lines
-from diloco_jax.runtimes.roles import multihost
 from diloco_jax.telemetry import logs
 
 HOST = 'slurm'  # In processes.json, where the pid is then a job number.

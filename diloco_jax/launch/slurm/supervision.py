@@ -21,13 +21,13 @@ from diloco_jax.host.fs import disk
 from diloco_jax.launch.slurm import jobs
 from diloco_jax.launch.slurm import requests
 from diloco_jax.launch.slurm import succession
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import report
 from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.processes import processes
 from diloco_jax.runtimes.processes import runtime
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.status import serving
+from diloco_jax.status import serving
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED

@@ -20,14 +20,14 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus.reader import Reader
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runs.memory import virtual_memory
-from diloco_jax.runs.memory.tpu_compiler import Compiled
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import sharding
+from diloco_jax.training import tpu_compiler
+from diloco_jax.training.tpu_compiler import Compiled
 from diloco_jax.training.trainer import Trainer
 
 Parts = dict[str, int]  # Bytes by purpose.

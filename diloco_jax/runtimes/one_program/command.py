@@ -13,6 +13,8 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import compile_cache
 from diloco_jax.host.fs import locations
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import multihost
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
@@ -25,9 +27,7 @@ from diloco_jax.runtimes.one_program import hosts as hosts_lib
 from diloco_jax.runtimes.one_program import interrupts
 from diloco_jax.runtimes.one_program import loop as loop_lib
 from diloco_jax.runtimes.one_program import runtime as entry
-from diloco_jax.runtimes.roles import multihost
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.status import serving as status_lib
+from diloco_jax.status import serving as status_lib
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import platforms

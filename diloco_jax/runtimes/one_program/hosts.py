@@ -17,7 +17,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runtimes.roles import multihost
+from diloco_jax.roles import multihost
 from diloco_jax.storage import arrays
 from diloco_jax.training import local_shards
 from diloco_jax.training import platforms

@@ -15,9 +15,9 @@ import time
 import jax
 
 from diloco_jax.island.multihost import group
+from diloco_jax.roles import multihost
+from diloco_jax.roles import process
 from diloco_jax.runtimes.one_program import hosts as hosts_lib
-from diloco_jax.runtimes.roles import multihost
-from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry import logs
 
 _EXIT_CODE = 130

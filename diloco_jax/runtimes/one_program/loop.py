@@ -16,13 +16,15 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.island import inflight
 from diloco_jax.protocol import messages
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import compiling
+from diloco_jax.roles import evaluator
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import departures
 from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.directory import results
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import island_health
@@ -36,14 +38,12 @@ from diloco_jax.runtimes.one_program.hosts import PeerError
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.runtimes.one_program.program import Report
 from diloco_jax.runtimes.one_program.records import Records
-from diloco_jax.runtimes.roles import compiling
-from diloco_jax.runtimes.roles import evaluator
-from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import running_statistics
 from diloco_jax.training import sharding
 from diloco_jax.training import skipping
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training.model_evaluation import Occasion
 from diloco_jax.training.profiling import Profile
 

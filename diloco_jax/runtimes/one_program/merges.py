@@ -17,9 +17,9 @@ from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import transformation
 from diloco_jax.island import inflight
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program import method as method_lib
 from diloco_jax.runtimes.one_program import partial_update
+from diloco_jax.training import tpu_compiler
 
 
 class Outcomes(NamedTuple):

@@ -19,11 +19,11 @@ from diloco_jax.runs.assembly import kernels
 from diloco_jax.runs.assembly import unused_settings
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.training import flops
 from diloco_jax.training import platforms
 from diloco_jax.training import sharding
+from diloco_jax.training import tpu_compiler
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

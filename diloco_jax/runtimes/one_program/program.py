@@ -25,7 +25,6 @@ from diloco_jax.host import xla
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program import island_map
 from diloco_jax.runtimes.one_program import merges as merges_lib
 from diloco_jax.runtimes.one_program import method
@@ -34,6 +33,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.training import optimizer_state
 from diloco_jax.training import placed_model
 from diloco_jax.training import sharding
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training import train_step
 from diloco_jax.training.microbatches import Counts
 from diloco_jax.training.train_state import TrainState

@@ -16,6 +16,8 @@ from diloco_jax.protocol import mixing
 from diloco_jax.protocol import settings
 from diloco_jax.protocol.branch_point import Point
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import evaluator
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
@@ -29,8 +31,6 @@ from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runtimes.one_program.program import Program
 from diloco_jax.runtimes.one_program.program import Report
 from diloco_jax.runtimes.one_program.saving import Position
-from diloco_jax.runtimes.roles import evaluator
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.syncer.statistics import Statistics

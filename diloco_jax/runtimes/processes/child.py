@@ -34,13 +34,13 @@ from diloco_jax.host.fs import disk
 from diloco_jax.host.priority import aside
 from diloco_jax.host.priority import give_way
 from diloco_jax.protocol.settings import TERMINATED
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import code as code_lib
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import listening
 from diloco_jax.runtimes.processes import read_progress
 from diloco_jax.runtimes.processes.processes import SPOIL
-from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry import process_table
@@ -149,11 +149,11 @@ def run_syncer(
 ) -> str:
   """A syncer in this process, to its end; returns why it ended."""
   from diloco_jax.host import threads
+  from diloco_jax.roles.syncer import Syncer
   from diloco_jax.runs import assembly
   from diloco_jax.runs.corpus import data_check
   from diloco_jax.runs.directory import checkpoints
-  from diloco_jax.runtimes.roles.syncer import Syncer
-  from diloco_jax.runtimes.sites.gate import Gate
+  from diloco_jax.sites.gate import Gate
 
   threads.serve_peers(run.island_count)
 
@@ -230,9 +230,9 @@ def _evaluator(args: types.SimpleNamespace) -> int:
     _watch_launcher(_end_now)
   # From now on it can be told; that it works it shows below.
   alive = heartbeat.Heartbeat(RunDir(args.workdir).heartbeat(args.role, 0))
+  from diloco_jax.roles import evaluator as evaluator_role
+  from diloco_jax.roles import start_up
   from diloco_jax.runs.saved_models import newest
-  from diloco_jax.runtimes.roles import evaluator as evaluator_role
-  from diloco_jax.runtimes.roles import start_up
   from diloco_jax.storage import parameters
 
   if args.final:
@@ -260,7 +260,7 @@ def _for_final_evaluation(workdir: pathlib.Path) -> RunConfig:
   """Returns the run with island 0's mesh if this process has accelerators."""
   import jax
 
-  from diloco_jax.runtimes.roles import evaluator as evaluator_role
+  from diloco_jax.roles import evaluator as evaluator_role
   from diloco_jax.training import platforms
 
   platforms.require()
@@ -278,7 +278,7 @@ def _for_final_evaluation(workdir: pathlib.Path) -> RunConfig:
 def _load() -> None:
   """Import what takes long to import."""
   with collector.paused(freeze=True):
-    from diloco_jax.runtimes.roles import start_up  # noqa: F401
+    from diloco_jax.roles import start_up  # noqa: F401
 
 
 def _prepared_task(
@@ -288,9 +288,9 @@ def _prepared_task(
   leave: list[str],
 ) -> 'Task':
   """Returns an island's task, with its data tokenized and checked."""
+  from diloco_jax.roles import start_up
   from diloco_jax.runs import assembly
   from diloco_jax.runs.corpus import data_check
-  from diloco_jax.runtimes.roles import start_up
 
   def on_progress() -> None:
     alive.show()  # A long preparation is not a hang.
@@ -329,14 +329,14 @@ def _island(args: types.SimpleNamespace) -> int:
     return 0  # The launcher is gone.
   from diloco_jax.chaos import spoiling
   from diloco_jax.island.multihost import group
+  from diloco_jax.roles import client
+  from diloco_jax.roles import island as island_role
+  from diloco_jax.roles import multihost
+  from diloco_jax.roles import start_up
   from diloco_jax.runs import assembly
   from diloco_jax.runs.directory import checkpoints
   from diloco_jax.runs.identity.streams import Streams
-  from diloco_jax.runtimes.roles import client
-  from diloco_jax.runtimes.roles import island as island_role
-  from diloco_jax.runtimes.roles import multihost
-  from diloco_jax.runtimes.roles import start_up
-  from diloco_jax.runtimes.sites import following
+  from diloco_jax.sites import following
 
   shared = _configuration(args.workdir)
   run = _of_island(shared, args)

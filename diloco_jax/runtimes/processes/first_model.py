@@ -16,8 +16,8 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.saved_models import seeding
 from diloco_jax.runs.saved_models import tensor_list
-from diloco_jax.runtimes.sites import collector
-from diloco_jax.runtimes.sites import versions
+from diloco_jax.sites import collector
+from diloco_jax.sites import versions
 from diloco_jax.storage import structure
 from diloco_jax.telemetry import logs
 from diloco_jax.training import validation

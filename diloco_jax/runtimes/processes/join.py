@@ -31,6 +31,12 @@ from diloco_jax.host.fs.hub import pin
 from diloco_jax.host.restoring import restoring
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.roles import client
+from diloco_jax.roles import evaluator as evaluator_role
+from diloco_jax.roles import island as island_role
+from diloco_jax.roles import multihost
+from diloco_jax.roles import process
+from diloco_jax.roles import start_up
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
@@ -42,16 +48,10 @@ from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
 from diloco_jax.runs.directory import report
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
-from diloco_jax.runtimes.roles import island as island_role
-from diloco_jax.runtimes.roles import multihost
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.roles import start_up
-from diloco_jax.runtimes.sites import connection
-from diloco_jax.runtimes.sites import following
-from diloco_jax.runtimes.sites import local_files
-from diloco_jax.runtimes.sites import supplies
+from diloco_jax.sites import connection
+from diloco_jax.sites import following
+from diloco_jax.sites import local_files
+from diloco_jax.sites import supplies
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.process_table import EXIT_RESTART

@@ -20,6 +20,7 @@ from diloco_jax.host.priority import aside
 from diloco_jax.planner import footprint
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import evaluator as evaluator_role
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import shards
@@ -35,8 +36,7 @@ from diloco_jax.runtimes.processes import hosts as hosts_lib
 from diloco_jax.runtimes.processes import processes
 from diloco_jax.runtimes.processes import supervision
 from diloco_jax.runtimes.processes.supervisor import Supervisor
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
-from diloco_jax.runtimes.status import serving as status_lib
+from diloco_jax.status import serving as status_lib
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs

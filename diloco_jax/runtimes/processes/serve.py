@@ -30,6 +30,7 @@ from diloco_jax.island.own_loop import placement
 from diloco_jax.migrations.settings import FIRST_TENSORS
 from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import monitoring
 from diloco_jax.runs.assembly import shards
@@ -46,11 +47,10 @@ from diloco_jax.runtimes.processes.processes import STOP_TIMEOUT_S
 from diloco_jax.runtimes.processes.processes import SYNCER
 from diloco_jax.runtimes.processes.processes import Processes
 from diloco_jax.runtimes.processes.supervisor import Supervisor
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.sites import advertising
-from diloco_jax.runtimes.sites import console
-from diloco_jax.runtimes.sites import restoring
-from diloco_jax.runtimes.status import serving
+from diloco_jax.sites import advertising
+from diloco_jax.sites import console
+from diloco_jax.sites import restoring
+from diloco_jax.status import serving
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView

@@ -29,6 +29,8 @@ from diloco_jax.protocol.island.state import RUN_STOPPED
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.syncer import tape_reader
+from diloco_jax.roles import backoff
+from diloco_jax.roles.backoff import Restarts
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs.directory import discovery
@@ -44,8 +46,6 @@ from diloco_jax.runtimes.processes.processes import last_lines
 from diloco_jax.runtimes.processes.processes import name_of
 from diloco_jax.runtimes.processes.processes import wait_for
 from diloco_jax.runtimes.processes.write_watch import WriteWatch
-from diloco_jax.runtimes.roles import backoff
-from diloco_jax.runtimes.roles.backoff import Restarts
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.process_table import EXIT_REPLACED

@@ -25,6 +25,9 @@ from diloco_jax.errors import UserError
 from diloco_jax.host import inherited
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import evaluator as evaluator_role
+from diloco_jax.roles import island as island_role
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs import monitoring
@@ -36,9 +39,6 @@ from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
-from diloco_jax.runtimes.roles import island as island_role
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs

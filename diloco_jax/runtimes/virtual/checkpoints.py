@@ -28,6 +28,7 @@ from diloco_jax.protocol import serialization
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import VIRTUAL
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -35,7 +36,6 @@ from diloco_jax.runs.directory import log_positions
 from diloco_jax.runs.directory import resume
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.runtimes.virtual import islands

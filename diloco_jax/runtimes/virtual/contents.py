@@ -20,13 +20,13 @@ from diloco_jax.island.inner_state import InnerState
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import compiling
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity.record import Stream
 from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.method import layout
@@ -35,7 +35,6 @@ from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import progress
-from diloco_jax.runtimes.roles import compiling
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.runtimes.virtual import islands
@@ -54,6 +53,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.training import running_statistics
 from diloco_jax.training import skipping
 from diloco_jax.training import starting
+from diloco_jax.training import tpu_compiler
 from diloco_jax.training import train_step
 from diloco_jax.training.trainer import Trainer
 

@@ -10,14 +10,14 @@ import jax
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import evaluator as evaluator_role
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import SITES
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.runs.saved_models import best_model
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual.contents import Contents
 from diloco_jax.runtimes.virtual.writing import Writer
 from diloco_jax.tasks.base import Task

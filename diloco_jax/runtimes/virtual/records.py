@@ -9,6 +9,8 @@ from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.island.state import IslandState
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import evaluator as evaluator_role
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
@@ -17,8 +19,6 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.runtimes.virtual import evaluation
 from diloco_jax.runtimes.virtual import islands
 from diloco_jax.runtimes.virtual.contents import Contents

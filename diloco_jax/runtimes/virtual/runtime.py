@@ -23,6 +23,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol.settings import INTERRUPTED
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import process
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.directory import prepare
@@ -31,7 +32,6 @@ from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runtimes import execution as execution_lib
 from diloco_jax.runtimes.execution import Ending
 from diloco_jax.runtimes.execution import Execution
-from diloco_jax.runtimes.roles import process
 from diloco_jax.runtimes.virtual import clients
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual import rigid_job

@@ -26,7 +26,7 @@ import numpy as np
 from diloco_jax import config
 from diloco_jax.config import serialization
 from diloco_jax.protocol import messages as m
-from diloco_jax.runtimes.sites import advertising
+from diloco_jax.sites import advertising
 from diloco_jax.transport import base
 from diloco_jax.transport import grpc
 

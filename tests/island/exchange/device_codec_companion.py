@@ -16,8 +16,8 @@ from diloco_jax.island.exchange import device_codec
 from diloco_jax.island.follower import Follower
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol import messages as m
-from diloco_jax.runtimes.roles import multihost
-from diloco_jax.runtimes.roles import process
+from diloco_jax.roles import multihost
+from diloco_jax.roles import process
 from diloco_jax.storage import named
 from diloco_jax.training import sharding
 from diloco_jax.transport import base as transport

@@ -27,8 +27,8 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import Checkpoint
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
-from diloco_jax.runtimes.roles import multihost
-from diloco_jax.runtimes.roles import process
+from diloco_jax.roles import multihost
+from diloco_jax.roles import process
 from diloco_jax.storage import named
 from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.tasks.language_model import LanguageModelTask

@@ -16,11 +16,11 @@ from diloco_jax.data import feed
 from diloco_jax.data import samples
 from diloco_jax.data import sources
 from diloco_jax.data.samples import Lease
+from diloco_jax.roles import process
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import regrouping
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.tasks import language_model
 from diloco_jax.transport import grpc
 from tests import run_folder

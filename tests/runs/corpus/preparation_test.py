@@ -25,6 +25,7 @@ from diloco_jax.data import provenance
 from diloco_jax.data.provenance import Fingerprint
 from diloco_jax.data.text import token_cache
 from diloco_jax.errors import UserError
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import user_objects
@@ -33,7 +34,6 @@ from diloco_jax.runs.directory import listening
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.processes import child as role
 from diloco_jax.runtimes.processes import join
-from diloco_jax.runtimes.roles import process
 from diloco_jax.telemetry.display.preparation import Bar
 from tests.compatibility import archives
 from tests.migrations import earlier

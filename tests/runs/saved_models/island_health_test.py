@@ -6,7 +6,7 @@ import pytest
 
 from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models.island_health import Trend
-from diloco_jax.runtimes.sites import trained_state
+from diloco_jax.sites import trained_state
 from diloco_jax.transport import attachments
 from tests.conformance import trial
 from tests.generated import programs

@@ -13,9 +13,9 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.errors import UserError
+from diloco_jax.roles import process
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.processes import serve
-from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.parameters_only import ParametersOnly
 
 pytestmark = pytest.mark.integration

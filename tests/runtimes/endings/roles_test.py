@@ -24,13 +24,13 @@ from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.errors import UserError
 from diloco_jax.host.restoring import restoring
+from diloco_jax.roles import process
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import listening
 from diloco_jax.runs.directory import prepare
 from diloco_jax.runtimes.processes import child
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry.process_table import EXIT_PREEMPTED
 from tests.runtimes.endings.probe import nothing_left

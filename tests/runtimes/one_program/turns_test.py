@@ -12,10 +12,10 @@ import pytest
 import diloco_jax
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runs.memory import device_memory
-from diloco_jax.runs.memory import tpu_compiler
 from diloco_jax.runtimes.one_program import island_map
 from diloco_jax.runtimes.one_program import program
 from diloco_jax.training import sharding
+from diloco_jax.training import tpu_compiler
 from tests import companions
 from tests import releases
 from tests.runtimes.virtual import trial

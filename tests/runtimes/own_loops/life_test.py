@@ -20,7 +20,7 @@ import diloco_jax
 from diloco_jax import main
 from diloco_jax.cli.subcommands import invite
 from diloco_jax.errors import UserError
-from diloco_jax.runtimes.roles import client
+from diloco_jax.roles import client
 from diloco_jax.storage import structure
 from diloco_jax.transport import attachments
 from diloco_jax.transport.options import TransportOptions

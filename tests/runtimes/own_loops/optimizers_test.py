@@ -19,7 +19,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.island.own_loop import extra_state
 from diloco_jax.island.own_loop.arguments import Arguments
-from diloco_jax.runtimes.roles import process
+from diloco_jax.roles import process
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from tests.runtimes.own_loops import loop
 

@@ -16,10 +16,10 @@ import numpy as np
 from diloco_jax import config as config_lib
 from diloco_jax.data.text import corpus
 from diloco_jax.island.evaluator import Snapshot
+from diloco_jax.roles import client
+from diloco_jax.roles import evaluator as evaluator_role
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
 
 ROWS = 4
 PARAMS = {'w': np.zeros(1, np.float32)}

@@ -51,7 +51,7 @@ import os, signal, sys
 
 number = getattr(signal, sys.argv[1])
 signal.pthread_sigmask(signal.SIG_BLOCK, {number})
-from diloco_jax.runtimes.roles import process  # Its threads inherit the mask.
+from diloco_jax.roles import process  # Its threads inherit the mask.
 os.kill(os.getpid(), number)
 process.on_signals(print)
 """

@@ -15,10 +15,10 @@ from diloco_jax import config as config_lib
 from diloco_jax.cli.subcommands import evaluate
 from diloco_jax.config.builtin import lm_1b
 from diloco_jax.config.builtin import tiny
+from diloco_jax.roles import island_evaluation
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.processes import runtime
-from diloco_jax.runtimes.roles import island_evaluation
 from tests.telemetry import whole_runs
 
 pytestmark = pytest.mark.integration

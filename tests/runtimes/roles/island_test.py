@@ -11,10 +11,10 @@ from diloco_jax import config as config_lib
 from diloco_jax.config.builtin import tiny
 from diloco_jax.host.clock import RealClock
 from diloco_jax.protocol.island.state import UNHEALTHY
+from diloco_jax.roles import compiling
+from diloco_jax.roles import island
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs import assembly
-from diloco_jax.runtimes.roles import compiling
-from diloco_jax.runtimes.roles import island
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.transport import inprocess
 from tests import run_folder
 

@@ -12,8 +12,8 @@ from absl.testing import absltest
 from absl.testing import parameterized
 
 from diloco_jax.island.multihost import group
+from diloco_jax.roles import multihost
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import multihost
 
 KEY = b'of the island'
 TIMEOUT_S = 60

@@ -8,7 +8,7 @@ from unittest import mock
 from absl.testing import absltest
 
 from diloco_jax.host import clock
-from diloco_jax.runtimes.roles import recorder as recorder_lib
+from diloco_jax.roles import recorder as recorder_lib
 
 
 class RecorderTest(absltest.TestCase):

@@ -19,8 +19,8 @@ from diloco_jax.host import collector
 from diloco_jax.host import xla
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.exchange.plain import Plain
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs.method import layout
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.tasks.parameters_only import ParametersOnly
 from diloco_jax.transport import grpc
 from tests import run_folder

@@ -9,9 +9,9 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
+from diloco_jax.roles import start_up
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import data_check
-from diloco_jax.runtimes.roles import start_up
 
 
 @pytest.fixture

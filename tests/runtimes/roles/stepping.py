@@ -11,11 +11,11 @@ from diloco_jax.data.samples import Lease
 from diloco_jax.host.clock import RealClock
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.protocol import messages as m
+from diloco_jax.roles import client
+from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs import assembly
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles.syncer import Syncer
 from diloco_jax.telemetry.event_log import tape as tape_lib
 from diloco_jax.transport import inprocess
 from tests import run_folder

@@ -4,8 +4,8 @@ import pytest
 
 from diloco_jax import config as config_lib
 from diloco_jax.config import serialization
-from diloco_jax.runtimes.sites import following
-from diloco_jax.runtimes.sites import versions
+from diloco_jax.sites import following
+from diloco_jax.sites import versions
 
 
 def resolved(settings):

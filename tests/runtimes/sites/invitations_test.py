@@ -19,15 +19,15 @@ from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
+from diloco_jax.roles import client
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import invitations
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.sites import restoring
-from diloco_jax.runtimes.sites import supplies
-from diloco_jax.runtimes.sites import versions
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.sites import restoring
+from diloco_jax.sites import supplies
+from diloco_jax.sites import versions
+from diloco_jax.status import dashboard
 from diloco_jax.telemetry import participants
 from diloco_jax.transport import base
 from diloco_jax.transport import congestion

@@ -13,8 +13,8 @@ from diloco_jax import launch
 from diloco_jax.cli.subcommands import invite
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.roles import process
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import process
 from tests.runtimes.virtual import trial
 from tests.traces import returning_test
 

@@ -18,8 +18,8 @@ from diloco_jax import launch
 from diloco_jax.cli.subcommands import invite
 from diloco_jax.data import samples
 from diloco_jax.data import sources
+from diloco_jax.roles import process
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import process
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 
 import diloco_jax
 from diloco_jax import config as config_lib
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.status import dashboard
 
 pytestmark = pytest.mark.integration
 

@@ -22,9 +22,9 @@ from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.chaos import plan
 from diloco_jax.cli.subcommands import invite
+from diloco_jax.roles import process
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runtimes.processes import hosts
-from diloco_jax.runtimes.roles import process
 from experiments import in_process
 from tests import releases
 from tests.migrations import earlier

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from diloco_jax.runtimes.status import dashboard
+from diloco_jax.status import dashboard
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.display import progress

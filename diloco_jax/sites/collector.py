@@ -21,8 +21,8 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import model_state
-from diloco_jax.runtimes.sites import rule_agreement
-from diloco_jax.runtimes.sites import trained_state
+from diloco_jax.sites import rule_agreement
+from diloco_jax.sites import trained_state
 from diloco_jax.storage import arrays as arrays_lib
 from diloco_jax.storage import structure
 from diloco_jax.telemetry import jsonl

@@ -47,6 +47,9 @@ from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import loop_processes
+from diloco_jax.roles import recorder
+from diloco_jax.roles.recorder import Recorder
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs.corpus import data_check
@@ -54,12 +57,9 @@ from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
-from diloco_jax.runtimes.roles import loop_processes
-from diloco_jax.runtimes.roles import recorder
-from diloco_jax.runtimes.roles.recorder import Recorder
-from diloco_jax.runtimes.sites import rule_agreement
-from diloco_jax.runtimes.sites import supplies
-from diloco_jax.runtimes.sites import versions
+from diloco_jax.sites import rule_agreement
+from diloco_jax.sites import supplies
+from diloco_jax.sites import versions
 from diloco_jax.storage import named
 from diloco_jax.storage import structure
 from diloco_jax.telemetry import logs

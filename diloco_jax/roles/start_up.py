@@ -13,11 +13,11 @@ from diloco_jax.errors import UserError
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol.island import state as island_state
 from diloco_jax.protocol.settings import RECONFIGURED
+from diloco_jax.roles import island as island_role
+from diloco_jax.roles import process
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import data_check
 from diloco_jax.runs.corpus import preparation
-from diloco_jax.runtimes.roles import island as island_role
-from diloco_jax.runtimes.roles import process
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import process_table
 

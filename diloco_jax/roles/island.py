@@ -29,6 +29,14 @@ from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import client
+from diloco_jax.roles import compiling as compiling_lib
+from diloco_jax.roles import island_evaluation
+from diloco_jax.roles import multihost
+from diloco_jax.roles.backoff import Restarts
+from diloco_jax.roles.recorder import Recorder
+from diloco_jax.roles.recorder import open_metrics
+from diloco_jax.roles.recorder import sealing_of
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs import assembly
@@ -42,16 +50,8 @@ from diloco_jax.runs.identity.streams import Streams
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import warm_start
-from diloco_jax.runtimes.roles import client
-from diloco_jax.runtimes.roles import compiling as compiling_lib
-from diloco_jax.runtimes.roles import island_evaluation
-from diloco_jax.runtimes.roles import multihost
-from diloco_jax.runtimes.roles.backoff import Restarts
-from diloco_jax.runtimes.roles.recorder import Recorder
-from diloco_jax.runtimes.roles.recorder import open_metrics
-from diloco_jax.runtimes.roles.recorder import sealing_of
-from diloco_jax.runtimes.sites import connection
-from diloco_jax.runtimes.sites import trained_state
+from diloco_jax.sites import connection
+from diloco_jax.sites import trained_state
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.metrics import DataTimes

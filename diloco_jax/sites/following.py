@@ -17,7 +17,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtimes.sites import versions
+from diloco_jax.sites import versions
 from diloco_jax.telemetry import logs
 from diloco_jax.transport import base as transport
 

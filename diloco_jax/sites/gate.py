@@ -8,10 +8,10 @@ from diloco_jax.host.clock import Clock
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtimes.sites import reported_metrics
-from diloco_jax.runtimes.sites import restoring
-from diloco_jax.runtimes.sites import supplies
-from diloco_jax.runtimes.sites import versions
+from diloco_jax.sites import reported_metrics
+from diloco_jax.sites import restoring
+from diloco_jax.sites import supplies
+from diloco_jax.sites import versions
 from diloco_jax.telemetry import participants
 from diloco_jax.transport import base as transport
 from diloco_jax.transport import grpc_server

@@ -27,7 +27,7 @@ from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.directory import code
 from diloco_jax.runs.directory import task_object
 from diloco_jax.runs.saved_models import warm_start
-from diloco_jax.runtimes.sites import supplies
+from diloco_jax.sites import supplies
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 

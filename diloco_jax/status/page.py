@@ -11,7 +11,7 @@ import string
 
 from diloco_jax.telemetry.display import page as report_page
 
-_FILES = resources.files('diloco_jax.runtimes.status')
+_FILES = resources.files('diloco_jax.status')
 STYLE = report_page.STYLE + (_FILES / 'page.css').read_text('utf-8')
 SCRIPT = (_FILES / 'page.js').read_text('utf-8')
 

@@ -15,11 +15,11 @@ from typing import Any
 from diloco_jax.bucket import staging
 from diloco_jax.protocol.syncer.unequal import speeds
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runtimes.status import outcome as outcome_lib
-from diloco_jax.runtimes.status import prometheus
-from diloco_jax.runtimes.status.fault_history import Evidence
-from diloco_jax.runtimes.status.outcome import Outcome
-from diloco_jax.runtimes.status.scrapes import Scrapes
+from diloco_jax.status import outcome as outcome_lib
+from diloco_jax.status import prometheus
+from diloco_jax.status.fault_history import Evidence
+from diloco_jax.status.outcome import Outcome
+from diloco_jax.status.scrapes import Scrapes
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.analysis import sites

@@ -25,10 +25,10 @@ from diloco_jax.island.hook import Island
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol import messages as m
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import evaluator as evaluator_role
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import tensor_list
-from diloco_jax.runtimes.roles import evaluator as evaluator_role
 from diloco_jax.storage import named
 from diloco_jax.storage import parameters
 from diloco_jax.storage import structure

@@ -25,6 +25,7 @@ from diloco_jax.host.fs import deferred
 from diloco_jax.island.evaluator import Evaluator
 from diloco_jax.protocol.messages import Version
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import recorder
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
@@ -33,7 +34,6 @@ from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import model_state
-from diloco_jax.runtimes.roles import recorder
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs

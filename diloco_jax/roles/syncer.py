@@ -23,6 +23,10 @@ from diloco_jax.protocol.syncer import machine
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.recovery import rollback
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import recorder
+from diloco_jax.roles.recorder import Recorder
+from diloco_jax.roles.recorder import open_metrics
+from diloco_jax.roles.recorder import syncer_sealing_of
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
@@ -35,15 +39,11 @@ from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import progress
 from diloco_jax.runs.saved_models import spike_warnings
 from diloco_jax.runs.saved_models.milestones import Milestones
-from diloco_jax.runtimes.roles import recorder
-from diloco_jax.runtimes.roles.recorder import Recorder
-from diloco_jax.runtimes.roles.recorder import open_metrics
-from diloco_jax.runtimes.roles.recorder import syncer_sealing_of
-from diloco_jax.runtimes.sites import console
-from diloco_jax.runtimes.sites import restoring
-from diloco_jax.runtimes.sites import rule_agreement
-from diloco_jax.runtimes.sites import trained_state
-from diloco_jax.runtimes.sites.collector import Collector
+from diloco_jax.sites import console
+from diloco_jax.sites import restoring
+from diloco_jax.sites import rule_agreement
+from diloco_jax.sites import trained_state
+from diloco_jax.sites.collector import Collector
 from diloco_jax.storage import parameters
 from diloco_jax.storage import payloads
 from diloco_jax.syncer.driver import SyncerDriver

@@ -19,9 +19,9 @@ import time
 from typing import Any
 import urllib.parse
 
-from diloco_jax.runtimes.status import page
-from diloco_jax.runtimes.status import prometheus
-from diloco_jax.runtimes.status.dashboard import Board
+from diloco_jax.status import page
+from diloco_jax.status import prometheus
+from diloco_jax.status.dashboard import Board
 
 HEAD_BYTES_MAX = 8192  # request line and headers
 DEADLINE_S = 5.0  # for a whole request, and again for its answer

@@ -15,14 +15,14 @@ from diloco_jax.errors import UserError
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import locations
 from diloco_jax.protocol.syncer import state as syncer_state
+from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import discovery
-from diloco_jax.runtimes.roles import process
-from diloco_jax.runtimes.status import outcome as outcome_lib
-from diloco_jax.runtimes.status.dashboard import Board
-from diloco_jax.runtimes.status.outcome import Outcome
-from diloco_jax.runtimes.status.server import StatusServer
-from diloco_jax.runtimes.status.server import is_loopback
+from diloco_jax.status import outcome as outcome_lib
+from diloco_jax.status.dashboard import Board
+from diloco_jax.status.outcome import Outcome
+from diloco_jax.status.server import StatusServer
+from diloco_jax.status.server import is_loopback
 from diloco_jax.telemetry import logs
 
 OFF = -1

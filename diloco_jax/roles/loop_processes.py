@@ -15,8 +15,8 @@ from diloco_jax.island.own_loop import islands
 from diloco_jax.island.own_loop import placement
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.pytrees import PyTree
+from diloco_jax.roles import multihost
 from diloco_jax.runs.method import layout
-from diloco_jax.runtimes.roles import multihost
 from diloco_jax.telemetry import logs
 
 # How long a process waits for the others to call `connect`: if it cannot train
