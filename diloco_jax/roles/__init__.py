@@ -1,4 +1,4 @@
 """The processes of a run: islands, the syncer and the evaluator.
 
-`diloco_jax.connect`, which makes an island of your own loop, is in `client`.
+`diloco_jax.connect`, which makes an island of your own loop, is in `connecting`.
 """
