@@ -44,10 +44,10 @@ tools_of() {
 # These numerical results are checked with the compiler settings that users have.
 numerical=(
   tests/algorithm
-  tests/pretrained/reference_test.py
+  tests/models/pretrained/reference_test.py
   tests/equivalence/virtual_test.py::DeterminismTest
 )
-two_processes=tests/cluster/two_processes_test.py
+two_processes=tests/runtimes/processes/two_processes_test.py
 programs=tests/generated/programs_test.py
 without_gpu=(-k 'not the_gpu_compiler')
 

@@ -27,7 +27,7 @@ from diloco_jax.island.own_loop import islands
 from diloco_jax.runs import loading
 from diloco_jax.runs.directory import results
 from diloco_jax.transport import grpc
-from tests.pretrained import tiny_models
+from tests.models.pretrained import tiny_models
 from tests.projects import in_background as start
 
 PAGE = pathlib.Path(__file__).parents[1] / 'docs' / 'api.md'

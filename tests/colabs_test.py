@@ -11,7 +11,7 @@ import nbformat
 import pytest
 
 from tests import docs_test
-from tests.pretrained import tiny_models
+from tests.models.pretrained import tiny_models
 
 FOLDER = pathlib.Path(__file__).parents[1] / 'colabs'
 NOTEBOOKS = [(x.name,) for x in sorted(FOLDER.glob('*.ipynb'))]

@@ -21,9 +21,9 @@ from diloco_jax.runs.directory import checkpoints
 from diloco_jax.syncer import snapshots
 from tests import docs_test
 from tests import projects
-from tests.cluster import ray_cluster_test
-from tests.cluster.multihost_test import wait_until
-from tests.commands import train_test
+from tests.cli import train_test
+from tests.runtimes.processes import ray_cluster_test
+from tests.runtimes.processes.multihost_test import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -62,7 +62,7 @@ from experiments.methods import __main__ as gallery
 from tests import projects
 from tests.compatibility import archives
 from tests.data import object_store
-from tests.pretrained import tiny_models
+from tests.models.pretrained import tiny_models
 from tests.projects import in_background
 
 pytestmark = pytest.mark.integration

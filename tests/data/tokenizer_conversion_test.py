@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from diloco_jax.data.text import tokenizer_conversion
-from tests.pretrained import tiny_models
+from tests.models.pretrained import tiny_models
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ from diloco_jax.algorithm import island_rules
 from diloco_jax.errors import UserError
 from diloco_jax.telemetry.event_log import tape
 from tests import companions
+from tests.island.own_loop import conftest
 from tests.own_methods import parts
-from tests.runtimes.own_loops import conftest
 
 pytestmark = pytest.mark.slow
 start, syncer = conftest.start, conftest.syncer

@@ -23,10 +23,10 @@ from diloco_jax.protocol.syncer.unequal import catch_up
 from diloco_jax.protocol.syncer.unequal import transfers
 from diloco_jax.runtimes.virtual.engine import observer
 from tests.protocol import site_weights_test as site_weights
-from tests.runtimes.sites import guards_test as guards
-from tests.runtimes.sites import trained_rows_test as rows
 from tests.simulation import catch_up_test as links
 from tests.simulation import guard_test as simulated
+from tests.sites import guards_test as guards
+from tests.sites import trained_rows_test as rows
 
 pytestmark = pytest.mark.slow
 

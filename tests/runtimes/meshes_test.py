@@ -8,7 +8,7 @@ import subprocess
 from absl.testing import absltest
 import pytest
 
-from tests.commands import train_test
+from tests.cli import train_test
 
 
 @pytest.mark.slow

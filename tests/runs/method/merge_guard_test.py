@@ -8,7 +8,7 @@ import pytest
 
 from diloco_jax.protocol import messages as m
 from diloco_jax.transport import base as transport
-from tests.runtimes.roles.stepping import SteppedRun
+from tests.roles.stepping import SteppedRun
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.saved_models import milestones
 from experiments import in_process
-from tests.commands import train_test
+from tests.cli import train_test
 
 pytestmark = pytest.mark.integration
 

@@ -20,7 +20,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.runs.saved_models import warm_start
 from tests.compatibility import archives
-from tests.pretrained import tiny_models
+from tests.models.pretrained import tiny_models
 
 pytestmark = pytest.mark.integration
 

@@ -13,8 +13,8 @@ import pytest
 import diloco_jax
 from tests.cli import installed_test
 from tests.conformance import tasks
-from tests.pretrained import reference_test
-from tests.pretrained import tiny_models
+from tests.models.pretrained import reference_test
+from tests.models.pretrained import tiny_models
 
 pytestmark = pytest.mark.slow
 prefix = installed_test.prefix

@@ -30,7 +30,7 @@ from diloco_jax.training import sharding
 from diloco_jax.training import skipping
 from tests import companions
 from tests.data import object_store
-from tests.pretrained import tiny_models
+from tests.models.pretrained import tiny_models
 
 RUNTIME = '--config.launch.runtime=one_program'
 integration = pytest.mark.integration

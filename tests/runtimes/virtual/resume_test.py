@@ -26,7 +26,7 @@ from diloco_jax.runtimes.virtual import contents
 from diloco_jax.runtimes.virtual import supervision
 from diloco_jax.runtimes.virtual import writing
 from diloco_jax.simulation import replay
-from tests.commands import train_test
+from tests.cli import train_test
 from tests.runtimes.virtual import trial
 from tests.telemetry import metrics_test
 
