@@ -83,6 +83,8 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
     and path not in given
     and schema.is_hashed(path)
   }
+  if not run.method and defaults.keys() >= {'inner.lr', 'inner.muon_lr'}:
+    defaults['inner.lr_reason'] = there.inner.lr_reason
   flat = schema.to_flat(run) | defaults | _data_shards(run, there)
   flat['checkpoint.first_hash'] = there.checkpoint.first_hash
   flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest

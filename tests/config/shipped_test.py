@@ -104,7 +104,8 @@ def test_the_name_of_a_paper_is_no_config(name, train, capsys):
 
 def test_a_dropped_flag_is_not_taken_for_an_earlier_release(train, tmp_path):
   serialization.save(train('muon_int4', '--config.inner.lr=0.012'), tmp_path)
-  assert train('muon_int4').inner.lr == 0.03
+  inner = train('muon_int4').inner
+  assert (inner.lr, inner.muon_lr) == (0.012, 0.036)
 
 
 @pytest.mark.integration
