@@ -9,7 +9,7 @@ fragment of one island, as a dictionary from paths to float32 arrays:
 
 Only `receive` changes the state, so a contribution that is late or rejected
 changes nothing. The rules here define the settings `sync.adopt` and
-`sync.error_feedback`. Real islands have faster paths with the same results.
+`sync.error_feedback`, on every runtime.
 """
 
 from collections.abc import Callable

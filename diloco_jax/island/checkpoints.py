@@ -15,7 +15,7 @@ import jax
 import numpy as np
 
 from diloco_jax.host.loop import Worker
-from diloco_jax.island.exchange.device_ops import on_host
+from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.island.multihost import checkpoints as sharded_checkpoints
 from diloco_jax.island.multihost import group as group_lib
 from diloco_jax.island.multihost.group import Host
@@ -114,7 +114,7 @@ class Keeper:
       extra: likewise.
       anchors: of every fragment; never changed in place.
       then: told, on the writer's thread, whether it is on disk.
-      memory: The arrays of `codec_memory.flattened`.
+      memory: The result of `Exchange.saved_memory`.
     """
     if self._last is not None:
       self._last.is_over.wait()
@@ -216,11 +216,15 @@ class Keeper:
     # Anchors come first: an adoption replaces them, and this keeps them alive.
     groups: dict[str, dict[str, arrays.Source]] = {
       ANCHORS: {
-        f'{p}/{name}': _deferred(x, lambda x: on_host({'': x})[''])
+        f'{p}/{name}': _deferred(x, _read)
         for p, anchor in enumerate(anchors)
         for name, x in anchor.items()
       },
-      **({CODEC: dict(memory)} if memory else {}),
+      **(
+        {CODEC: {k: _deferred(x, _read) for k, x in memory.items()}}
+        if memory
+        else {}
+      ),
       PARAMS: {},
       INNER: {},
     }
@@ -254,6 +258,10 @@ def anchors_of(stored: Stored) -> list[dict[str, arrays.StoredArray]]:
     fragment, _, path = name.partition('/')
     anchors.setdefault(int(fragment), {})[path] = x
   return [anchors[p] for p in sorted(anchors)]
+
+
+def _read(x: jax.Array) -> np.ndarray:
+  return on_host({'': x})['']
 
 
 def _deferred(

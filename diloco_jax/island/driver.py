@@ -1,10 +1,8 @@
 """Performs an island's actions: arrays and connections.
 
-Encoding and staging run on two threads in turn, and each ends in an event that
-is fed back to the machine. The first thread only dispatches programs, and the
-second waits for their results. A device runs programs in order, so a single
-thread would lose a training step for every fragment. What happens at a step
-boundary (the StepPlan) is done by the training thread, in `hook`.
+Encoding and staging finish on a thread of their own, and each ends in an event that
+is fed back to the machine. What happens at a step boundary (the StepPlan) is done by
+the training thread, in `hook`.
 """
 
 from collections.abc import Callable
@@ -68,9 +66,8 @@ class IslandDriver:
     # By fragment; None after the first Welcome.
     self._early: dict[tuple[str, int], transport.Delivery] | None = {}
     self._worker = Worker('exchange', on_failure)
-    self._dispatcher = Worker('dispatch', on_failure)
     placing.keep_on_host(self._worker)
-    placing.keep_on_host(self._dispatcher)
+    self._submit = self._worker.submit
     self.feed = feed
 
   def poll(self, timeout_s: float) -> list[a.Event]:
@@ -120,11 +117,9 @@ class IslandDriver:
           action.peer, message, payload, priority=action.priority
         )
       case a.Encode():
-        self._dispatcher.submit(self._start_encode, action)
+        self._submit(self._encode, action)
       case a.Stage():
-        self._dispatcher.submit(
-          self._start_stage, action, self._handles.get(action.handle)
-        )
+        self._submit(self._stage, action, self._handles.get(action.handle))
       case a.DropCapture():
         self._submit(self._fragments.forget, action.capture)
       case a.Release():
@@ -148,28 +143,14 @@ class IslandDriver:
     return ()
 
   def close(self) -> None:
-    self._dispatcher.close()
     self._worker.close()
 
-  def _submit(self, work: Callable[..., None], *args: object) -> None:
-    """Queues work for the second thread, behind all that came before it."""
-    self._dispatcher.submit(self._worker.submit, work, *args)
-
-  def _start_encode(self, action: a.Encode) -> None:
+  def _encode(self, action: a.Encode) -> None:
     began = time.monotonic()
     try:
-      finish = self._fragments.start_delta(action.capture)
+      payload, healthy = self._fragments.delta(action.capture)
     except KeyError:
       return  # dropped before its turn came
-    self._worker.submit(self._encode, action, finish, began)
-
-  def _encode(
-    self,
-    action: a.Encode,
-    finish: Callable[[], tuple[transport.Payload, bool]],
-    began: float,
-  ) -> None:
-    payload, healthy = finish()
     self.feed(
       a.Encoded(
         now=self._clock.now(),
@@ -181,8 +162,8 @@ class IslandDriver:
       )
     )
 
-  def _start_stage(self, action: a.Stage, payload: transport.Payload) -> None:
-    finish = self._fragments.start_stage(
+  def _stage(self, action: a.Stage, payload: transport.Payload) -> None:
+    ok = self._fragments.stage(
       action.fragment,
       action.version,
       action.digest,
@@ -190,10 +171,6 @@ class IslandDriver:
       action.capture,
       payload,
     )
-    self._worker.submit(self._stage, action, finish)
-
-  def _stage(self, action: a.Stage, finish: Callable[[], bool]) -> None:
-    ok = finish()
     self.feed(
       a.Staged(
         now=self._clock.now(),

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 
 from diloco_jax.island import checkpoints
-from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.boundary import Boundary
 from diloco_jax.island.inflight import Mark
 from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
@@ -134,27 +134,13 @@ class Follower:
         self._kept.pop(ticket)
       match order['do']:
         case group.WARM_UP:
-          self._boundary.warm_up(self.params, order['modes'])
+          self._boundary.warm_up(self.params)
         case group.PLACE:
           self.params = self._put(
             _like(self.params, self._kept.pop(order['given']))
           )
-        case group.ADOPT:
-          self.params = self._boundary.adopt(
-            self.params,
-            order['fragment'],
-            order['mode'],
-            self._kept.pop(order['operand']),
-          )
-        case group.ADOPT_ENCODED:
-          self._adopt_encoded(order)
-        case group.KEEP_RULE_STATE:
-          self._kept.put(number, self._boundary.take_result())
-        case group.CAPTURE:
-          local, self.params = self._boundary.capture(
-            self.params, order['fragment']
-          )
-          self._kept.put(number, local)
+        case group.EXCHANGE:
+          self._exchange(order)
         case group.COPY:
           self._kept.put(
             number, named.named(named.copy(self._copyable(order['params'])))
@@ -195,14 +181,13 @@ class Follower:
       order['occasion'],
     )
 
-  def _adopt_encoded(self, order: group.Message) -> None:
-    self.params = self._boundary.adopt(
-      self.params,
-      order['fragment'],
-      order['mode'],
-      self._kept.get(order['operand']),
-      order['captured'] and self._kept.get(order['captured']),
+  def _exchange(self, order: group.Message) -> None:
+    given = {kind: self._kept.get(x) for kind, x in order['given'].items()}
+    self.params, results = self._boundary.run(
+      self.params, order['fragment'], order['operation'], given
     )
+    for kind, arrays in results.items():
+      self._kept.put(f'{order["number"]}/{kind}', arrays)
 
   def _copyable(self, params: bool) -> PyTree:
     if not params:

@@ -49,7 +49,6 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
 from diloco_jax.protocol.island import state as i
 from diloco_jax.protocol.settings import FREE
-from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
@@ -183,9 +182,13 @@ class Island:
 
   def warm_up(self, params: Any, extra: Any = None) -> None:
     """Compile what happens at boundaries, for values as `step` gets them."""
-    self._fragments.warm_up(params, sorted({OVERWRITE, self._settings.adopt}))
+    self._fragments.warm_up(params)
     self._probe(first_part(params))
     self._inner.warm_up(params, extra)
+
+  def offload(self) -> None:
+    """Keeps the anchors in pinned host memory from now on."""
+    self._fragments.offload()
 
   # 2. Join.
 
@@ -612,7 +615,7 @@ class Island:
     for adopt in plan.adopt:
       params = self._fragments.adopt(params, adopt.fragment, adopt.version)
     for order in plan.capture:
-      params = self._fragments.capture(params, order.fragment, order.capture)
+      self._fragments.capture(params, order.fragment, order.capture)
     if in_place:
       self.params = params
     if self._training:

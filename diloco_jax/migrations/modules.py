@@ -22,10 +22,7 @@ _PACKAGES = {
   'runtime': 'host',
 }
 _FROM_ISLAND = {
-  'island.exchange': (
-    'codec_memory', 'codec_programs', 'device_codec', 'device_ops',
-    'initial_parameters', 'rule_boundary',
-  ),
+  'island.exchange': ('initial_parameters',),
   'training': (
     'flops', 'frozen', 'gradient_limit', 'inner_optimizer', 'microbatches',
     'model_evaluation', 'optimizer_state', 'options', 'placed_model',

@@ -32,7 +32,6 @@ from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.memory import device_memory
 from diloco_jax.runs.memory import virtual_memory
-from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method import outer_rows
 from diloco_jax.tasks.base import Task
@@ -50,6 +49,7 @@ Parts = dict[str, int]  # bytes by what they are for
 
 # Of a chip's peak, as well-tuned training of large models reaches; the step
 # time of a plan is an estimate by this factor.
+_PINNED = 'offloaded anchors and states'
 UTILISATION = 0.4
 # Links and the syncer are sized for a step that is this many times as fast.
 SPEEDUP = 1.5
@@ -97,7 +97,9 @@ class Plan:
   attention_reason: str | None = None
   chip_limit: int = 0  # Bytes that JAX may use on a chip; 0 if unknown.
   sharing: device_memory.Sharing = device_memory.Sharing()  # noqa: RUF009
-  codes_on_devices: bool = False  # The chips encode and adopt their shards.
+  anchors: int = (
+    0  # With their states, on each chip or in its pinned host memory.
+  )
   merge_flops: int = 0  # Of the merge rule's matrix products, in one period.
   merge_serial_flops: int = 0  # The part that more cores cannot shorten.
   sparse_broadcast: bool = False
@@ -269,6 +271,7 @@ def make_plan(
   kernel, reason = island.attention or (None, None)
   peak = chip_flops(run, trainer)
   up, down = _wire_bytes(run, partition)
+  chip = device_memory.parts(run, trainer, partition, on_cpu=on_cpu)
   plan = Plan(
     parameters=sum(partition.sizes),
     islands=run.island_count,
@@ -276,7 +279,8 @@ def make_plan(
     step_tokens=island.tokens,
     topology=run.mesh.topology,
     chips=chips,
-    chip=device_memory.parts(run, trainer, partition, on_cpu=on_cpu),
+    chip=chip,
+    anchors=chip[device_memory.ANCHORS],
     activations=kept_bytes(run, island) // chips,
     host=_host_parts(
       run,
@@ -308,9 +312,25 @@ def make_plan(
     chip_limit=limit,
     advice=device_memory.advice(run, trainer, limit),
     sharing=shared,
-    codes_on_devices=layout.codes_on_devices(run, trainer.param_shardings),
   )
-  return _with_exchange(plan, planned, trainer)
+  return _with_anchors(_with_exchange(plan, planned, trainer), run, None)
+
+
+def _with_anchors(plan: Plan, run: RunConfig, step: Compiled | None) -> Plan:
+  """Counts the anchors on the chips, or on their host if the island would offload them."""
+  chip = plan.chip | {device_memory.ANCHORS: plan.anchors}
+  host = {k: x for k, x in plan.host.items() if k != _PINNED}
+  peak = sum(chip.values()) + plan.activations
+  if step is not None and not step.too_large:
+    peak = max(device_memory.moments(chip, step, plan.sharing).values())
+  if device_memory.offloads(run, peak, 0 if plan.on_cpu else plan.chip_limit):
+    chip = device_memory.without_anchors(chip)
+    # A single host needs no other copy of the anchors.
+    shared = host['anchors'] * (run.mesh.processes == 1)
+    host[_PINNED] = max(0, plan.local_chips * plan.anchors - shared)
+  return dataclasses.replace(
+    plan, chip={k: x for k, x in chip.items() if x}, host=host
+  )
 
 
 def _with_exchange(
@@ -482,14 +502,12 @@ def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:
       return _in_virtual_time(run, plan, island.trainer, None), None
     step = tpu_compiler.compile_step(island.step)
     plan = _in_virtual_time(run, plan, island.trainer, step)
-    if step.too_large or not _evaluates_on_chips(run, plan):
-      return plan, step
-    own = device_memory.evaluation(
-      run, island.task, island.trainer, island.batch
-    )
-  return plan, step._replace(
-    evaluation_bytes=own.bytes, too_large=own.too_large
-  )
+    if not step.too_large and _evaluates_on_chips(run, plan):
+      own = device_memory.evaluation(
+        run, island.task, island.trainer, island.batch
+      )
+      step = step._replace(evaluation_bytes=own.bytes, too_large=own.too_large)
+  return _with_anchors(plan, run, step), step
 
 
 def _evaluates_on_chips(run: RunConfig, plan: Plan) -> bool:
@@ -540,30 +558,6 @@ def _host_parts(
     'contributions': (rounds + 1) * upload,
     'received fragments': rounds * 4 * max(partition.sizes),
   }
-  if run.sync.error_feedback:
-    # Each contribution in flight also holds its Δ and the next residual.
-    in_flight = 2 * rounds * max(partition.sizes)
-    parts['error feedback'] = 4 * (sum(partition.sizes) + in_flight)
-  if rule := methods.checked_rule(run):
-    specs = map(partition.specs, range(len(partition.sizes)))
-    parts["island rule's state"] = whole_bytes(
-      [jax.eval_shape(rule.init, x) for x in specs]
-    )
-    # Each contribution in flight also holds its Δ and its decoded message.
-    parts['contributions'] += 8 * rounds * max(partition.sizes)
-  if run.mesh.offload:
-    # Each chip has its own part there: what is whole on all is there as often.
-    chips = math.prod(trainer.mesh.shape.values()) // run.mesh.processes
-    pinned = [
-      4 * chips * _elements(partition.take(trainer.carry[0], p))
-      for p in range(len(partition.sizes))
-    ]
-    if layout.codes_on_devices(run, trainer.param_shardings):
-      parts["the chips' anchors"] = parts['anchors'] // run.mesh.processes
-    else:
-      if run.mesh.processes == 1:
-        parts['anchors'] = sum(pinned)
-      parts['waiting to be adopted'] = rounds * max(pinned)
   if run.checkpoint.every_s and not on_cpu:
     parts['copy for a checkpoint'] = (
       whole_bytes(trainer.carry) // run.mesh.processes

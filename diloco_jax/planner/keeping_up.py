@@ -8,8 +8,7 @@ from diloco_jax.planner.estimate import Plan
 
 # Parameters per second of one CPU core, from experiments/benchmarks: accelerators.py
 # for an island's first host, and syncer.py for the contributions to a syncer.
-ISLAND_ON_DEVICES = 2.6e8
-ISLAND_ON_HOST = {False: 8.8e7, True: 3.7e7}  # By whether it quantizes.
+ISLAND = 2.6e8
 SYNCER = {False: 9.6e7, True: 2.05e8}
 # These three are from `syncer.py --part=cores`.
 SYNCER_PACKED = 7.3e8
@@ -56,10 +55,7 @@ def load(plan: Plan) -> Load | None:
   if not plan.step_s:
     return None
   period_s = plan.period * plan.step_s
-  island = ISLAND_ON_HOST[plan.upload < 2 * plan.parameters]
-  if plan.codes_on_devices:
-    island = ISLAND_ON_DEVICES
-  return Load(plan.parameters / period_s / island, _merging(plan, period_s)[0])
+  return Load(plan.parameters / period_s / ISLAND, _merging(plan, period_s)[0])
 
 
 def _shard_cores(plan: Plan, most: int) -> int | None:

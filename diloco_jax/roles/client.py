@@ -241,6 +241,7 @@ class Setup:
   placed: placement.Placement | None = None  # Of a user's loop.
   initial: Callable[[], PyTree] | None = None  # Makes the run's first model.
   island_rule: IslandRule | None = None  # In place of the config's.
+  offloads: bool = False  # Whether the anchors should leave the accelerators.
   should_leave: Callable[[], str] = str  # These three are those of `Island`.
   on_idle: Callable[[], None] | None = None
   on_complete: Callable[[], None] | None = None
@@ -259,7 +260,7 @@ def new_island(
   params: Any,
   *,
   put: Callable[[Any], Any],
-  shardings: Any = None,
+  shardings: Any,
   index: int = -1,
   clock: Clock | None = None,
   setup: Setup | None = None,
@@ -280,13 +281,11 @@ def new_island(
   restored, journal = setup.restored, setup.journal
   inner = setup.inner or InnerState(None, None, setup.peers)
   own = _own_fields(setup, inner)
-  fragments = layout.make_fragments(
-    planned, shardings, setup.peers, setup.island_rule
+  placed = setup.placed
+  boundary = layout.make_boundary(
+    planned, shardings, setup.island_rule, placed, offloads=setup.offloads
   )
-  if placed := setup.placed:
-    fragments.strategy.wrap(
-      lambda x: placement.PlacedBoundary(x, placed), placed.shapes
-    )
+  fragments = layout.make_fragments(planned, boundary, setup.peers)
   if restored is None:
     if setup.initial is not None:
       fragments.initial = InitialParameters(planned.partition, setup.initial)

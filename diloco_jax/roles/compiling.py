@@ -34,7 +34,7 @@ def checked_trainer(
   trainer, compiled = kernels.compile_step(
     run, task, make, batch, before_compiling
   )
-  device_memory.check(run, task, trainer, compiled)
+  trainer.offloads = device_memory.check(run, task, trainer, compiled)
   departures.tell_of_copies(run, trainer)
   return trainer
 

@@ -104,6 +104,7 @@ def connect(
   distributed: bool | None = None,
   fixed: Sequence[str] | None = None,
   island_rule: IslandRule | None = None,
+  offload: bool = True,
 ) -> islands.LoopIsland | islands.LoopFollower:
   """Joins a run from your own loop, and returns an island once training starts.
 
@@ -127,6 +128,8 @@ def connect(
     distributed: Whether all processes of `jax.distributed` are this island.
     fixed: Paths in `extra` of copies of the parameters that must never move.
     island_rule: What the island sends and how it adopts, as on all others.
+    offload: Whether anchors stay in pinned host memory. False is faster, and takes
+      4 bytes of accelerator memory per parameter.
 
   Raises:
     UserError: An argument, the layout or the configuration does not fit.
@@ -142,7 +145,7 @@ def connect(
     peers = loop_processes.meet(
       params, distributed, access.credential, timeout_s, lost.append
     )
-    options = replicated, peers is not group.ALONE, fixed, island_rule
+    options = replicated, peers is not group.ALONE, fixed, island_rule, offload
     given = Arguments(params, extra, state, *options)
     if isinstance(peers, group.Link):
       return loop_processes.follow(peers, given, params, extra, accept)
@@ -240,6 +243,7 @@ def _loop_island(
       placed=placed,
       initial=initial if peers.is_alone else None,
       island_rule=given.island_rule,
+      offloads=given.offload,
       should_leave=lambda: f'process {lost[0]} has ended' if lost else '',
     ),
   )

@@ -287,6 +287,8 @@ class _Preparation:
       run, task, self._make_trainer, self._prefetch
     )
     parts = self._early or self._restore(trainer)
+    if trainer.offloads:
+      parts.island.offload()
     self._stopwatch.lap('compile_s')
     # A kernel that has failed to compile leads to another trainer.
     return parts._replace(trainer=trainer)
@@ -719,7 +721,9 @@ def _prepare_follower(
   params_like, extra_like = compiling_lib.state_shapes(trainer)
   return trainer, Follower(
     link,
-    layout.make_boundary(planned, trainer.param_shardings),
+    layout.make_boundary(
+      planned, trainer.param_shardings, offloads=trainer.offloads
+    ),
     params=params_like,
     extra=extra_like,
     init=functools.partial(starting.placeholders, trainer.train_step),

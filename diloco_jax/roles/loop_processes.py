@@ -12,7 +12,6 @@ from diloco_jax.errors import UserError
 from diloco_jax.host import heartbeat
 from diloco_jax.island.multihost import group
 from diloco_jax.island.own_loop import islands
-from diloco_jax.island.own_loop import placement
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.pytrees import PyTree
 from diloco_jax.roles import multihost
@@ -87,9 +86,12 @@ def follow(
   )
   follower: islands.LoopFollower = islands.LoopFollower(
     link,
-    placement.PlacedBoundary(
-      layout.make_boundary(planned, placed.shardings, arguments.island_rule),
+    layout.make_boundary(
+      planned,
+      placed.shardings,
+      arguments.island_rule,
       placed,
+      offloads=arguments.offload,
     ),
     params=params,
     extra=arguments.extra.shapes,

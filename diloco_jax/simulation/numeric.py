@@ -178,6 +178,7 @@ class ToyContents(array_backend.Contents):
     sparse = sparse and scenario.settings.adopt != settings_lib.BLEND
     super().__init__(
       partition(fragments),
+      adopt=scenario.settings.adopt,
       alpha=0.5,
       upload=SPARSE if sparse else upload,
       download=compress.topk_codec(4096, 4) if sparse else download,

@@ -63,6 +63,13 @@ def axis_sizes(options: MeshOptions, devices: int) -> tuple[int, ...]:
   return tuple(rest if size == -1 else size for size in options.sizes)
 
 
+def has_own_memory(devices: Iterable[jax.Device]) -> bool:
+  """Returns whether these are accelerators that can also use pinned host memory."""
+  local = next(x for x in devices if x.process_index == jax.process_index())
+  kinds = {memory.kind for memory in local.addressable_memories()}
+  return local.platform != 'cpu' and HOST_MEMORY in kinds
+
+
 def check_offload(devices: Iterable[Any]) -> None:
   """Raises UserError where one of this process cannot read its memory."""
   for device in devices:

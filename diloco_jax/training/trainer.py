@@ -37,9 +37,11 @@ class Trainer:
       it, `state_for` uses the trainer's own.
     find_mean: Returns the mean of the islands' model states, or None.
     samples_rows: Whether a capped evaluation may select single rows.
+    offloads: Whether the island's anchors do not fit beside its step.
   """
 
   samples_rows = True
+  offloads = False
   find_model_state: Callable[[], PyTree] | None = None
   find_mean: Callable[[], PyTree] | None = None
 

@@ -30,14 +30,12 @@ from diloco_jax.training import local_shards
 Host = dict[str, np.ndarray]
 Shardings = Mapping[str, Sharding | None]
 Message = dict[str, Any]
+Ticket = int | str  # An order's number, or the name of one of its results.
 
 # Orders, in the words of `follower.Follower`.
 WARM_UP = 'warm_up'  # compile what boundaries run
 PLACE = 'place'  # take parameters that were given
-ADOPT = 'adopt'  # put a given value of a fragment in place
-ADOPT_ENCODED = 'adopt_encoded'  # likewise, with a `DeviceCodec`
-KEEP_RULE_STATE = 'keep_rule_state'  # Keep the state that an adoption has left.
-CAPTURE = 'capture'  # keep a fragment as it is
+EXCHANGE = 'exchange'  # run an operation of the `Boundary`
 COPY = 'copy'  # keep the inner state, and the parameters if asked
 PREPARE = 'prepare'  # compile that copy
 CANCEL = 'cancel'  # give up the checkpoint that is being written
@@ -125,7 +123,7 @@ class Peers:
     self.drop(number)
     return taken
 
-  def fetch(self, number: int, name: str, x: jax.Array) -> np.ndarray:
+  def fetch(self, number: Ticket, name: str, x: jax.Array) -> np.ndarray:
     """Like `take` for one array, but they keep it."""
     if self.is_alone or not isinstance(x, jax.Array) or x.is_fully_replicated:
       return np.asarray(x)
@@ -254,20 +252,20 @@ class Kept:
   """
 
   def __init__(self) -> None:
-    self._items: dict[int, Mapping[str, Any]] = {}
+    self._items: dict[Ticket, Mapping[str, Any]] = {}
     self._changed = threading.Condition()
 
-  def put(self, number: int, arrays: Mapping[str, Any]) -> None:
+  def put(self, number: Ticket, arrays: Mapping[str, Any]) -> None:
     with self._changed:
       self._items[number] = arrays
       self._changed.notify_all()
 
-  def get(self, number: int) -> Mapping[str, Any]:
+  def get(self, number: Ticket) -> Mapping[str, Any]:
     with self._changed:
       self._changed.wait_for(lambda: number in self._items)
       return self._items[number]
 
-  def pop(self, number: int) -> Mapping[str, Any]:
+  def pop(self, number: Ticket) -> Mapping[str, Any]:
     with self._changed:
       self._changed.wait_for(lambda: number in self._items)
       return self._items.pop(number)

@@ -28,8 +28,9 @@ class Arguments:
     is_distributed: bool,
     fixed: Collection[str] | None = None,
     island_rule: IslandRule | None = None,
+    offload: bool = True,
   ):
-    self.island_rule = island_rule
+    self.island_rule, self.offload = island_rule, offload
     count = self._replicas = placement.replicas(params, replicated)
     common = placement.common_sharding(params, count > 0, is_distributed)
     self.params = placement.Placement(params, common, count, all_replicas=True)

@@ -5,7 +5,7 @@ A loop may place its arrays in any way, and differently after its first step. On
 the tensors of the fragment that is exchanged are converted.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 
 import jax
 import jax.numpy as jnp
@@ -18,8 +18,6 @@ import numpy as np
 from diloco_jax import algorithm as A
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.island.exchange.device_ops import Boundary
-from diloco_jax.island.exchange.device_ops import Device
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.training import sharding
@@ -268,8 +266,12 @@ class Placement:
     tree: PyTree,
     names: Collection[str],
     update: Callable[[PyTree], PyTree],
+    *,
+    adopts: bool,
   ) -> PyTree:
     """Applies a function of the exchange that reads only the named leaves."""
+    if adopts:
+      self.before_adoption(tree, self.numbers(set(names)))
     given, structure = jax.tree.flatten(tree)
     placers = {
       k: self._placer(k, x)
@@ -300,52 +302,3 @@ def _like(x: PyTree, common: Sharding, has_axis: bool) -> PyTree:
   ):
     common = common.update(spec=jax.P(*own.spec))
   return jax.ShapeDtypeStruct(x.shape[has_axis:], x.dtype, sharding=common)
-
-
-class PlacedBoundary(Boundary):
-  """Lets a `Boundary` take and return the parameters as a loop places them."""
-
-  def __init__(self, inner: Boundary, placement: Placement):
-    self._inner, self._placement = inner, placement
-    self.hold = inner.hold  # type: ignore[method-assign]
-
-  def __getattr__(self, name: str) -> object:
-    return getattr(self._inner, name)
-
-  def _tensors(self, fragment: int) -> Sequence[str]:
-    slices = self._partition.slices
-    return [
-      slices[x].tensor if x in slices else x
-      for x in self._partition.names[fragment]
-    ]
-
-  def capture(self, params: PyTree, fragment: int) -> tuple[Device, PyTree]:
-    captured: Device = {}
-
-    def update(params: PyTree) -> PyTree:
-      local, params = self._inner.capture(params, fragment)
-      captured.update(local)
-      return params
-
-    return captured, self._placement.updated(
-      params, self._tensors(fragment), update
-    )
-
-  def adopt(
-    self,
-    params: PyTree,
-    fragment: int,
-    mode: str,
-    operand: Device,
-    *more: Device | None,
-  ) -> PyTree:
-    changing = self._placement.numbers(set(self._tensors(fragment)))
-    self._placement.before_adoption(params, changing)
-    return self._placement.updated(
-      params,
-      self._tensors(fragment),
-      lambda x: self._inner.adopt(x, fragment, mode, operand, *more),
-    )
-
-  def warm_up(self, params: PyTree, modes: Collection[str] = ()) -> None:
-    self._inner.warm_up(self._placement.inward(params), modes)

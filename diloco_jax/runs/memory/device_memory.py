@@ -14,15 +14,12 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import host_memory
 from diloco_jax.host import xla
-from diloco_jax.island.exchange import device_codec
-from diloco_jax.island.exchange.rule_boundary import RuleBoundary
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.memory import exchange_memory
 from diloco_jax.runs.memory import virtual_memory
-from diloco_jax.runs.method import layout
-from diloco_jax.runs.method import methods
 from diloco_jax.storage import named
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import sharding
@@ -33,6 +30,10 @@ from diloco_jax.training.trainer import Trainer
 Parts = dict[str, int]  # Bytes by purpose.
 
 CHECKPOINT, ADOPTION = 'copy for a checkpoint', 'only during an adoption'
+ANCHORS = 'anchors and their states'
+_FULL = (
+  0.9  # The share of a device that anchors may fill, because memory fragments.
+)
 
 
 class Sharing(NamedTuple):
@@ -63,37 +64,21 @@ def parts(
 ) -> Parts:
   """Returns what one device holds besides the temporary memory of a step."""
   params, optimizer, state = map(sharding.device_bytes, trainer.carry)
-  fragments = [
-    partition.take(trainer.carry[0], p) for p in range(len(partition.sizes))
-  ]
-  largest = max(map(sharding.device_bytes, fragments))
+  sizes = exchange_memory.of(run, partition, trainer.carry[0])
   rounds = virtual_memory.in_flight(run)
-  # A capture until it is encoded, and a received value until it is adopted or,
-  # where that waits on the host, only while it is.
-  adopted = 1 if run.mesh.offload else rounds
   found = {
     'parameters': params,
     'optimizer': optimizer,
     'model state': state,
-    'exchange': (rounds + adopted) * largest,
+    'exchange': rounds * sizes.message,
   }
-  if rule := methods.checked_rule(run):
-    boundary = RuleBoundary(
-      partition, 0.0, trainer.param_shardings, False, rule=rule
-    )
-    # The merges and states that wait, and the state that an adoption has left.
-    operand = max(map(sharding.device_bytes, boundary.operands))
-    found['exchange'] = rounds * (largest + operand) + operand - 4 * largest
   if frozen := sharding.device_bytes(trainer.frozen_shapes):
     found['frozen parameters'] = frozen
-  codes = layout.codes_on_devices(run, trainer.param_shardings)
-  if codes and not run.mesh.offload:
-    anchors = jax.tree.map(device_codec.anchor_shape, fragments)
-    found['anchors'] = sharding.device_bytes(anchors)
+  found[ANCHORS] = sizes.states + rounds * sizes.capture
+  if not on_cpu or trainer.mesh.size > 1:  # One CPU device shares the host's.
+    found[ANCHORS] += sizes.anchors + rounds * sizes.broadcast
   if not on_cpu:
-    # The decoded difference, Θ, the decoded contribution and the shift; or the
-    # anchor and the pseudo-gradient.
-    found[ADOPTION] = (4 if codes else 2) * largest
+    found[ADOPTION] = sizes.adoption
   if run.checkpoint.every_s:
     found[CHECKPOINT] = (
       params + optimizer + state if on_cpu else _in_transit(trainer.carry)
@@ -113,7 +98,7 @@ def _in_transit(state: PyTree) -> int:
 def moments(chip: Parts, step: Compiled, shared: Sharing) -> Parts:
   """Returns the bytes in use at each moment; the largest must fit."""
   held = step.bytes - step.temporary_bytes
-  held += chip['exchange'] + chip.get('anchors', 0)
+  held += chip['exchange'] + chip.get(ANCHORS, 0)
   # The programs of islands that share a device take turns.
   training = shared.islands * held + step.temporary_bytes
   found = {'step': training}
@@ -127,6 +112,15 @@ def moments(chip: Parts, step: Compiled, shared: Sharing) -> Parts:
         'frozen parameters', 0
       )
   return found
+
+
+def offloads(run: RunConfig, peak: int, most: int) -> bool:
+  """Returns whether the anchors leave a device, given its peak with them and its limit."""
+  return run.mesh.offload or 0 < _FULL * most < peak
+
+
+def without_anchors(chip: Parts) -> Parts:
+  return {k: x for k, x in chip.items() if k != ANCHORS}
 
 
 def evaluation(
@@ -189,10 +183,14 @@ def limit(trainer: Trainer) -> int:
 
 def check(
   run: RunConfig, task: Task, trainer: Trainer, compiled: jax.stages.Compiled
-) -> None:
-  """Raises UserError if an island would run out of memory on its devices."""
+) -> bool:
+  """Returns whether the anchors must be offloaded.
+
+  Raises:
+    UserError: An island would run out of memory on its devices even then.
+  """
   most, step = limit(trainer), tpu_compiler.describe(compiled)
-  found = {'step': step.bytes}
+  found, must_offload = {'step': step.bytes}, False
   # The launcher only warns of the rest on a CPU, where the system can swap.
   if most and xla.platform(trainer.mesh) != 'cpu':
     shared = sharing(
@@ -202,7 +200,10 @@ def check(
       evaluated = evaluation(run, task, trainer, trainer.batch_shapes)
       step = step._replace(evaluation_bytes=evaluated.bytes)
     run, partition, *_ = assembly.layout(run, trainer.param_shapes)
-    found = moments(parts(run, trainer, partition, on_cpu=False), step, shared)
+    chip = parts(run, trainer, partition, on_cpu=False)
+    found = moments(chip, step, shared)
+    if must_offload := offloads(run, max(found.values()), most):
+      found = moments(without_anchors(chip), step, shared)
   mesh = ''
   if run.launch.runtime == 'virtual' and 0 < most < max(found.values()):
     planned = assembly.layout(run, trainer.param_shapes)
@@ -211,6 +212,7 @@ def check(
       planned, trainer, devices, step.temporary_bytes, most
     )
   require(run, trainer, found, mesh)
+  return must_offload
 
 
 def require(

@@ -16,8 +16,8 @@ from diloco_jax import algorithm as A
 from diloco_jax.chaos import trace
 from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.host import extensions
 from diloco_jax.protocol.settings import EACH
+from diloco_jax.runs.memory import exchange_memory
 from diloco_jax.runs.method import methods
 from diloco_jax.runs.method import outer_rows
 from diloco_jax.runs.method.layout import Layout
@@ -148,8 +148,11 @@ def _exchange(planned: Layout, trainer: Trainer, sharing: int) -> Parts:
     found['broadcasts on their way'] = round(waiting * model)
   if trainer.mesh.size > 1:
     found['the newest broadcasts'] = 4 * sum(partition.sizes)
-  if run.sync.error_feedback:
-    found['error feedback'] = sharing * (model + 2 * rounds * largest)
+  sizes = exchange_memory.of(
+    run, partition, trainer.carry[0], is_simulated=True
+  )
+  kept = sizes.states + rounds * sizes.capture
+  found['the states of rules and codecs'] = sharing * kept
   return found
 
 
@@ -186,8 +189,8 @@ def host(planned: Layout, placement: Placement) -> Parts:
   count, model = islands(planned.run), 4 * sum(planned.partition.sizes)
   found = {'the initial and the exported model': 2 * model}
   if not placement.has_exchange:
-    copies = 2 + planned.run.sync.error_feedback
-    found['anchors and messages'] = count * copies * model
+    states = exchange_memory.saved_bytes(planned.run, planned.partition)
+    found['anchors and messages'] = count * (2 * model + states)
   if not placement.has_syncer:
     found |= _syncer(planned, count, is_resident=False)
   return found
@@ -197,27 +200,13 @@ def checkpoint_bytes(planned: Layout, trainer: Trainer) -> int:
   """Returns the size of a checkpoint while the most islands train."""
   run, partition = planned.run, planned.partition
   count, model = islands(run), 4 * sum(partition.sizes)
-  each = whole_bytes(trainer.carry) + run.sync.error_feedback * model
-  if rule := methods.checked_rule(run):
-    fragments = map(partition.specs, range(len(partition.sizes)))
-    each += whole_bytes([jax.eval_shape(rule.init, x) for x in fragments])
+  each = whole_bytes(trainer.carry) + exchange_memory.saved_bytes(
+    run, partition
+  )
   anchors = count * model if run.sync.mode == EACH else model
   syncer = _syncer(planned, count, is_resident=False)[_GLOBAL]
   sent = A.quantizes(methods.download(run)) * model
   return count * each + anchors + syncer + sent
-
-
-def _reason(run: RunConfig) -> str:
-  if run.mesh.offload:
-    return 'mesh.offload keeps the anchors there'
-  if methods.island_rule(run) is not None:
-    return 'the method has an island rule'
-  is_users = any(map(extensions.is_path, (run.sync.upload, run.sync.download)))
-  if is_users and not all(
-    isinstance(x, str) for x in (methods.upload(run), methods.download(run))
-  ):
-    return 'the method has a codec of its own'
-  return ''
 
 
 def place(
@@ -228,7 +217,7 @@ def place(
   limit: int,
 ) -> Placement:
   """Returns the fastest placement that fits into `limit`, which is 0 if unknown."""
-  reason = _reason(planned.run)
+  reason = 'mesh.offload keeps the anchors there' * planned.run.mesh.offload
   candidates = [] if reason else [Placement()]
   candidates.append(Placement(False, True, reason or TOO_LARGE))
   for placement in candidates:

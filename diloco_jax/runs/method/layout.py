@@ -9,18 +9,14 @@ import jax
 
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
-from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import exchange
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import allocator
-from diloco_jax.island.exchange import device_codec
-from diloco_jax.island.exchange.by_rule import ByRule
-from diloco_jax.island.exchange.device_ops import Boundary
-from diloco_jax.island.exchange.on_shards import OnShards
+from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.boundary import Boundary
+from diloco_jax.island.exchange.boundary import Loop
 from diloco_jax.island.exchange.owner import Exchange
-from diloco_jax.island.exchange.plain import Plain
-from diloco_jax.island.exchange.rule_boundary import RuleBoundary
 from diloco_jax.island.multihost import group
-from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import methods
@@ -55,66 +51,60 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
   return Layout(run, partition, settings, messages)
 
 
-def codes_on_devices(run: RunConfig, shardings: PyTree) -> bool:
-  """Returns whether an island's devices encode and adopt their own shards."""
-  upload, sync = methods.upload(run), run.sync
-  if sync.island_rule:
-    return False
-  # The devices keep no codec state, and only the plainest kind of residual.
-  is_plain = sync.adopt == OVERWRITE and sync.error_decay == 1
-  if compress.has_state(upload) or (sync.error_feedback and not is_plain):
-    return False
-  return device_codec.applies(shardings, upload, methods.download(run))
+def design(
+  run: RunConfig, island_rule: A.IslandRule | None = None
+) -> programs.Design:
+  """Returns the run's rule and codecs. `island_rule` replaces the config's."""
+  sync = run.sync
+  arithmetic = exchange.Arithmetic(
+    sync.adopt,
+    sync.alpha,
+    methods.upload(run),
+    sync.error_decay if sync.error_feedback else None,
+    methods.island_rule(run) if island_rule is None else island_rule,
+  )
+  return programs.Design(arithmetic, methods.download(run))
 
 
 def make_boundary(
-  planned: Layout, shardings: PyTree, island_rule: A.IslandRule | None = None
+  planned: Layout,
+  shardings: PyTree,
+  island_rule: A.IslandRule | None = None,
+  loop: Loop | None = None,
+  *,
+  offloads: bool = False,
 ) -> Boundary:
-  """Returns what each process of an island runs at step boundaries."""
-  run = planned.run
-  upload, download = methods.upload(run), methods.download(run)
-  shared = planned.partition, run.sync.alpha, shardings, run.mesh.offload
-  if rule := methods.checked_rule(run, island_rule):
-    return RuleBoundary(*shared, rule=rule)
-  if not codes_on_devices(run, shardings):
-    return Boundary(*shared)
-  return device_codec.DeviceCodec(
-    *shared,
-    upload=upload,
-    download=download,
-    error_feedback=run.sync.error_feedback,
+  """Returns what each process of an island runs at step boundaries.
+
+  Args:
+    planned: The run's layout.
+    shardings: Those of the parameters.
+    island_rule: Replaces the config's.
+    loop: Converts the parameters of a user's loop.
+    offloads: Whether the anchors should leave devices that have pinned host memory.
+
+  Raises:
+    UserError: `mesh.offload` is set, and the devices do not have that memory.
+  """
+  run, devices = planned.run, jax.tree.leaves(shardings)[0].device_set
+  if run.mesh.offload:
+    sharding.check_offload(devices)
+  return Boundary(
+    planned.partition,
+    design(run, island_rule),
+    shardings,
+    offloads=run.mesh.offload
+    or (offloads and sharding.has_own_memory(devices)),
+    loop=loop,
   )
 
 
 def make_fragments(
   planned: Layout,
-  shardings: PyTree = None,
-  peers: group.Peers = group.ALONE,
-  island_rule: A.IslandRule | None = None,
   boundary: Boundary | None = None,
+  peers: group.Peers = group.ALONE,
 ) -> Exchange:
-  """An island's anchors, or an evaluator's, which has no shardings.
-
-  Islands on one thread may share the `boundary` of an island rule, which has no state.
-
-  Raises:
-    UserError: its devices do not have the memory that is asked for.
-  """
+  """Returns an island's exchange, or without a boundary an evaluator's."""
   allocator.configure(sum(planned.partition.sizes))
-  sync = planned.run.sync
-  offload = planned.run.mesh.offload and shardings is not None
-  if offload:
-    sharding.check_offload(jax.tree.leaves(shardings)[0].device_set)
-  partition = planned.partition
-  codecs = methods.upload(planned.run), methods.download(planned.run)
-  if shardings is not None:
-    boundary = boundary or make_boundary(planned, shardings, island_rule)
-    if isinstance(boundary, RuleBoundary):
-      return Exchange(partition, ByRule(partition, boundary, *codecs, peers))
-    if isinstance(boundary, device_codec.DeviceCodec):
-      return Exchange(partition, OnShards(boundary, peers))
-  boundary = Boundary(partition, sync.alpha, shardings, offload)
-  plain = Plain(
-    partition, boundary, *codecs, peers, sync.error_feedback, sync.error_decay
-  )
-  return Exchange(partition, plain)
+  download = methods.download(planned.run)
+  return Exchange(planned.partition, download, boundary, peers)

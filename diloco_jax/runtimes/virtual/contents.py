@@ -14,7 +14,7 @@ from diloco_jax.config import overrides
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.options import DataOptions
 from diloco_jax.host import extensions
-from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange.boundary import Boundary
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.protocol import actions as a
@@ -30,7 +30,6 @@ from diloco_jax.runs.memory import device_memory
 from diloco_jax.runs.memory import virtual_memory
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.method import layout
-from diloco_jax.runs.method import methods
 from diloco_jax.runs.saved_models import island_health
 from diloco_jax.runs.saved_models import milestones
 from diloco_jax.runs.saved_models import model_state
@@ -51,6 +50,7 @@ from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import running_statistics
+from diloco_jax.training import sharding
 from diloco_jax.training import skipping
 from diloco_jax.training import starting
 from diloco_jax.training import tpu_compiler
@@ -216,25 +216,21 @@ class Contents:
   def _fragments(self, index: int) -> Exchange:
     run = overrides.of_island(self._run, index)
     trainer = self._trainer_of_island(index)
-    shardings = trainer.param_shardings
-    if not self.placement.has_exchange:
-      planned, key = self._planned._replace(run=run), (run, trainer)
-      if not run.sync.island_rule:  # A codec on the devices holds the anchors.
-        return assembly.make_fragments(planned, shardings)
-      if key not in self._boundaries:  # It has the programs of an island rule.
-        self._boundaries[key] = layout.make_boundary(planned, shardings)
-      boundary = self._boundaries[key]
-      return assembly.make_fragments(planned, shardings, boundary=boundary)
-    partition = self._planned.partition
-    strategy = exchange.Resident(
-      partition,
-      Boundary(partition, run.sync.alpha, shardings),
-      methods.upload(run),
-      methods.download(run),
-      error_feedback=run.sync.error_feedback,
-      error_decay=run.sync.error_decay,
+    partition, is_resident = (
+      self._planned.partition,
+      self.placement.has_exchange,
     )
-    return Exchange(partition, strategy)
+    if (key := (run, trainer)) not in self._boundaries:
+      design = layout.design(run)._replace(is_simulated=is_resident)
+      is_full = self.placement.reason == virtual_memory.TOO_LARGE
+      has_memory = sharding.has_own_memory(trainer.mesh.devices.flat)
+      offloads = run.mesh.offload or (is_full and has_memory)
+      self._boundaries[key] = Boundary(
+        partition, design, trainer.param_shardings, offloads=offloads
+      )
+    if is_resident:
+      return exchange.Resident(partition, self._boundaries[key])
+    return assembly.make_fragments(self._planned, self._boundaries[key])
 
   def _last_known_state(self) -> PyTree:
     """Returns the model state with which a newcomer starts if no peer sends one."""

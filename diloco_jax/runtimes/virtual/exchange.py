@@ -19,22 +19,17 @@ import xxhash
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
-from diloco_jax.host import xla
-from diloco_jax.island.exchange.broadcasts import Broadcast
-from diloco_jax.island.exchange.codec_memory import Memory
-from diloco_jax.island.exchange.device_ops import Device
-from diloco_jax.island.exchange.device_ops import on_host
-from diloco_jax.island.exchange.plain import Plain
-from diloco_jax.island.exchange.plain import memory_after
+from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.boundary import Boundary
+from diloco_jax.island.exchange.moving import on_host
+from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.island.exchange.records import Capture
 from diloco_jax.island.exchange.records import Fragment
-from diloco_jax.island.exchange.records import Held
-from diloco_jax.island.exchange.records import Sending
-from diloco_jax.island.exchange.records import Staged
+from diloco_jax.island.exchange.records import Holdings
+from diloco_jax.island.exchange.views import Device
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import payload_sizes
-from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import methods
 from diloco_jax.runtimes.virtual.engine.array_backend import ArraySyncer
@@ -59,68 +54,19 @@ def _numbered(tensors: Tensors) -> Device:
   return {f'{k:09d}': x for k, x in enumerate(tensors)}
 
 
-@functools.partial(jax.jit, static_argnames=('codec', 'decay', 'whole'))
-def _encode(
-  anchor: Tensors,
-  local: Tensors,
-  lost: Tensors,
-  codec: str | A.Codec,
-  decay: float | None,
-  whole: jax.sharding.Sharding | None,
-) -> tuple[A.Encoded, jax.Array, Tensors, Tensors]:
-  """Returns the fields of a `Contribution`, the pseudo-gradient and the residual.
-
-  The last two are empty without error feedback, for which `decay` is None.
-  """
-  delta = jax.tree.map(lambda x, y: x - y.astype(x.dtype), anchor, local)
-  total = (
-    jax.tree.map(lambda x, y: x + decay * y, delta, lost) if lost else delta
-  )
-  # An accelerator's compiler would remove a narrowing cast and its inverse.
-  encoded = jax.lax.optimization_barrier(A.encode(_numbered(total), codec))
-  sent = _in_order(A.decode(encoded))
-  squares = jnp.stack([jnp.sum(x * x) for x in sent]).sum()
-  is_finite = jnp.stack([jnp.isfinite(x).all() for x in delta]).all()
-  measured = jnp.stack([squares, is_finite.astype(squares.dtype)])
-  if whole is not None:
-    encoded = jax.lax.with_sharding_constraint(encoded, whole)
-  if decay is None:
-    return encoded, measured, [], []
-  residual = jax.tree.map(jnp.subtract, total, sent)
-  return encoded, measured, delta, residual
-
-
-@functools.partial(jax.jit, static_argnames='shardings')
-def _shift(
-  theta: Tensors,
-  anchor: Tensors,
-  merged: A.Encoded | Tensors,
-  shardings: tuple[jax.sharding.Sharding, ...],
-) -> Tensors:
-  """Returns what a rebase adds to the parameters, as `algorithm.rebase_shift` does."""
-  if isinstance(merged, A.Encoded):
-    merged = _in_order(A.decode(merged))
-  shift = jax.tree.map(jnp.subtract, theta, anchor)
-  shift = jax.tree.map(jnp.add, shift, merged) if merged else shift
-  placed: Tensors = (
-    jax.lax.with_sharding_constraint(shift, list(shardings))
-    if shardings
-    else shift
-  )
-  return placed
-
-
 @functools.partial(jax.jit, static_argnames='codec')
-def _received(theta: Tensors, before: Tensors, codec: str | A.Codec) -> Tensors:
-  """Returns what islands have after a broadcast, in buffers that no merge donates."""
+def _received(
+  theta: Tensors, before: Tensors, state: Device, codec: str | A.Codec
+) -> tuple[Tensors, Device]:
+  """Returns what islands have after a broadcast, and the codec's next state.
+
+  No merge donates these buffers.
+  """
   sent = jax.tree.map(jnp.subtract, theta, before) if before else theta
-  decoded = _in_order(compress.rounded(_numbered(sent), codec))
-  found: Tensors = (
-    jax.tree.map(jnp.add, before, decoded)
-    if before
-    else jax.tree.map(jnp.copy, decoded)
-  )
-  return found
+  rounded, state = compress.rounded_with_state(_numbered(sent), codec, state)
+  if before:
+    return jax.tree.map(jnp.add, before, _in_order(rounded)), state
+  return jax.tree.map(jnp.copy, _in_order(rounded)), state
 
 
 def _digest(*parts: object) -> str:
@@ -171,133 +117,71 @@ class _Delivery(NamedTuple):
   base: str  # The digest of the anchor that its receiver must have, if any.
 
 
-@dataclasses.dataclass
-class Resident(Plain):
-  """The `Strategy` of an island whose anchors and residuals are on its devices."""
+class Resident(Exchange):
+  """The exchange of an island whose messages and broadcasts stay on the devices."""
 
-  # The captures that were dispatched behind the current step, by fragment.
-  _expected: dict[int, tuple[Capture, Contribution]] = dataclasses.field(
-    default_factory=dict
-  )
+  def __init__(self, partition: A.Partition, boundary: Boundary) -> None:
+    super().__init__(partition, boundary.design.download, boundary)
+    # The captures that were dispatched behind the current step, by fragment.
+    self._expected: dict[int, Capture] = {}
 
-  def _shardings(self, fragment: int) -> dict[str, jax.NamedSharding]:
-    return cast(dict[str, jax.NamedSharding], self.boundary.shardings[fragment])
+  def _shardings(self, fragment: int) -> dict[str, jax.sharding.Sharding]:
+    shapes = self.devices.boundary.programs[fragment].shapes[programs.NEW]
+    names = sorted(self.partition.names[fragment])
+    return {k: x.sharding for k, x in zip(names, shapes.values(), strict=True)}
 
-  @functools.cached_property
-  def _whole(self) -> jax.NamedSharding | None:
-    """Replicates over the island's devices, if it has several."""
-    first = next(iter(self._shardings(0).values()))
-    return first.update(spec=jax.P()) if first.num_devices > 1 else None
+  def _as_anchor(self, fragment: int, value: PyTree) -> Anchor:
+    placed = jax.device_put(dict(value), self._shardings(fragment))
+    return Anchor(placed, value.digest)
 
-  def _settled(self, results: PyTree) -> PyTree:
-    """Waits on several CPUs, which abort if the collectives of programs overlap."""
-    must_wait = self._whole and xla.platform(self._whole.mesh) == 'cpu'
-    return jax.block_until_ready(results) if must_wait else results
-
-  def as_anchor(self, fragment: int, value: PyTree) -> Anchor:
-    return Anchor(self.boundary.place(fragment, value), value.digest)
-
-  def restore(self, fragment: Fragment, anchor: PyTree, saved: PyTree) -> None:
-    super().restore(fragment, anchor, saved)
-    if memory := fragment.memory:
-      placed: PyTree = self.boundary.place(fragment.number, memory.residual)
-      fragment.memory = memory._replace(residual=placed)
+  def _is_same(self, anchor: PyTree, value: PyTree) -> bool:
+    return bool(anchor.digest == value.digest)
 
   # Sending.
 
   def forget_expected(self) -> None:
     self._expected.clear()
 
-  def expect(self, params: PyTree, fragment: Fragment) -> None:
-    """Dispatches the encoding of a capture that `capture` may then return."""
-    p, anchor = fragment.number, fragment.anchor
-    if p in self._expected or anchor is None:
-      return
-    results = _encode(
-      _in_order(anchor),
-      _in_order(self.boundary.view(params, p)),
-      _in_order(fragment.memory.residual) if fragment.memory else [],
-      codec=self.upload,
-      decay=self.error_decay if self.error_feedback else None,
-      whole=self._whole,
+  def expect(self, params: PyTree, fragment: int) -> None:
+    """Dispatches the encoding of a capture that `capture` may then use."""
+    own = self.fragments[fragment]
+    if fragment not in self._expected and own.anchor is not None:
+      self._expected[fragment] = made = super()._encoded(params, own)
+      for x in made.held[programs.CHECKS].arrays.values():
+        x.copy_to_host_async()
+
+  def _encoded(self, params: PyTree, own: Fragment) -> Capture:
+    self.expect(params, own.number)
+    return self._expected.pop(own.number)
+
+  def delta(self, capture: m.CaptureId) -> tuple[Contribution, bool]:
+    own = self.captures[capture]
+    (checks,) = own.held[programs.CHECKS].arrays.values()
+    made = self.devices.boundary.programs[own.fragment]
+    encoded = made.encoded(
+      own.held[programs.WIRE].arrays, self._arithmetic.upload
     )
-    encoded, measured, delta, residual = self._settled(results)
-    measured.copy_to_host_async()
-    capture = Capture(p, None, sent=encoded)
-    if self.error_feedback:
-      kept: PyTree = _named(anchor, delta), _named(anchor, residual)
-      capture.delta, capture.memory = kept[0], Memory(kept[1], {})
-    self._expected[p] = capture, Contribution(encoded, measured)
-
-  def capture(
-    self, params: PyTree, fragment: Fragment
-  ) -> tuple[PyTree, Capture]:
-    self.expect(params, fragment)
-    capture, contribution = self._expected.pop(fragment.number)
-    capture.local = Held({'measured': contribution.measured}, 0)
-    return params, capture
-
-  def encode(self, fragment: Fragment, capture: Capture) -> Sending:
-    assert capture.sent is not None and capture.local is not None
-    sent: PyTree = Contribution(capture.sent, capture.local.arrays['measured'])
-    return lambda: (sent, sent.is_healthy)
+    return Contribution(encoded, checks), self._is_finite(own)
 
   # Receiving.
 
   def received(self, fragment: int, version: _Version) -> Anchor:
     return version.on(self._shardings(fragment))
 
-  def stage(
-    self, fragment: Fragment, broadcast: Broadcast, included: Capture | None
-  ) -> Callable[[], Staged | None]:
-    p, (value, base) = fragment.number, cast(_Delivery, broadcast.payload)
-    if base and base != getattr(fragment.anchor, 'digest', _first_digest(p)):
-      return lambda: None
-    merged: PyTree = []
-    if included is not None:
-      # The residual keeps what was not sent, so the parameters must not.
-      merged = _in_order(included.delta) if included.delta else included.sent
-    # Only the adoption computes the shift, which thus takes no memory until then.
-    staged = Staged(
-      broadcast.version,
-      broadcast.mode,
-      value,
-      Held({'merged': merged}, 0),
-      memory_after(fragment, broadcast.mode, included, value),
-    )
-    return lambda: staged
+  def _received(
+    self, own: Fragment, digest: str, payload: _Delivery
+  ) -> tuple[Anchor, Holdings] | None:
+    held = getattr(own.anchor, 'digest', _first_digest(own.number))
+    return (payload.anchor, {}) if payload.base in ('', held) else None
 
-  def adopt(self, params: PyTree, fragment: Fragment, staged: Staged) -> PyTree:
-    p, operand = fragment.number, cast(Device, staged.value)
-    if params is None:
-      return None
-    if staged.mode == REBASE:
-      assert fragment.anchor is not None
-      shift = _shift(
-        _in_order(operand),
-        _in_order(fragment.anchor),
-        staged.operand.arrays['merged'],
-        tuple(_in_order(self._shardings(p))) if self._whole else (),
-      )
-      operand = _named(operand, self._settled(shift))
-    return self._apply(params, p, staged.mode, Held(operand, 0))
-
-  def _spread(self, fragment: int, values: PyTree) -> Held:
-    return Held(self.boundary.place(fragment, values), 0)
-
-  def _apply(
-    self, params: PyTree, fragment: int, mode: str, operand: Held
+  def adopt(
+    self, params: PyTree, fragment: int, version: m.Version | None
   ) -> PyTree:
     self._expected.pop(fragment, None)
-    params = super()._apply(params, fragment, mode, operand)
-    return self._settled(params)
+    return super().adopt(params, fragment, version)
 
-  def repeat_merge(self, params: PyTree, fragment: Fragment) -> PyTree:
-    """It is so rare that it may use the host."""
-    if fragment.repeated is None:
-      return params
-    plain = Plain(self.partition, self.boundary, self.upload, self.download)
-    return plain.repeat_merge(params, fragment)
+  def anchor(self, fragment: int) -> PyTree:
+    return self.anchors[fragment]
 
 
 class ResidentSyncer(ArraySyncer):
@@ -320,6 +204,7 @@ class ResidentSyncer(ArraySyncer):
     self._device = device
     self._sends_differences = A.quantizes(store.download)
     self._newest: dict[int, _Version] = {}
+    self._codec_states: dict[int, Device] = {}  # Of the download codec.
     self._taken: dict[int, str] = {}  # The digests of the islands' anchors.
     self._history = [
       payload_sizes.history_length(
@@ -340,14 +225,14 @@ class ResidentSyncer(ArraySyncer):
     """Publishes the fragment itself, in place of a difference."""
     theta = self.store.on_device(p)
     codec = 'f32' if self._sends_differences else self.store.download
-    received = _received(_in_order(theta), [], codec)
+    received, _ = _received(_in_order(theta), [], {}, codec)
     return self._publish(p, _named(theta, received), digest)
 
   def _theta(self, fragment: int, base: m.Version | None = None) -> Theta:
     return self._whole(fragment, _first_digest(fragment))
 
   def inspect(self, fragment: int, value: Contribution) -> tuple[str, float]:
-    if not math.isfinite(value.norm):
+    if not (value.is_healthy and math.isfinite(value.norm)):
       return 'nonfinite', 0.0
     return '', min(value.norm, float(np.finfo(np.float32).max))
 
@@ -364,8 +249,11 @@ class ResidentSyncer(ArraySyncer):
     digest = _digest(before.anchor.digest, *action.version, weights, norms)
     if not self._sends_differences:
       return self._whole(p, digest)
-    received = _received(
-      _in_order(theta), _in_order(before.anchor), store.download
+    received, self._codec_states[p] = _received(
+      _in_order(theta),
+      _in_order(before.anchor),
+      self._codec_states.get(p, {}),
+      store.download,
     )
     earlier = (*before.earlier, before.anchor.digest)
     return self._publish(p, _named(theta, received), digest, earlier)

@@ -275,13 +275,12 @@ class Island(array_backend.ArrayIsland):
       keeps_params: Whether the run's result needs its last parameters.
       keeps_checkpoint: Returns whether anything may read a checkpoint of now.
     """
-    strategy = fragments.strategy
-    if saved is not None and not isinstance(strategy, exchange.Resident):
+    self._resident = (
+      fragments if isinstance(fragments, exchange.Resident) else None
+    )
+    if saved is not None and self._resident is None:
       saved = saved._replace(anchors=[*map(dict, saved.anchors)])
     super().__init__(start, fragments, trainer, saved)
-    self._resident = (
-      strategy if isinstance(strategy, exchange.Resident) else None
-    )
     self.is_released = False
     self._overlaps = overlaps
     self._keeps_params = keeps_params
@@ -303,7 +302,7 @@ class Island(array_backend.ArrayIsland):
 
   def expect_capture(self, fragment: int) -> None:
     if self._resident is not None and self.trainer.pending is not None:
-      self._resident.expect(self.params, self._fragments.fragments[fragment])
+      self._resident.expect(self.params, fragment)
 
   def step(self, step: int) -> tuple[int, float | None]:
     self._forget_expected()
@@ -316,12 +315,7 @@ class Island(array_backend.ArrayIsland):
     if self._resident is None:
       return super().stage(action, value)
     names = action.fragment, action.version, action.digest, action.mode
-    return self._fragments.start_stage(*names, action.capture, value)()
-
-  def anchor(self, fragment: int) -> PyTree:
-    if self._resident is None:
-      return super().anchor(fragment)
-    return self._fragments.anchors[fragment]
+    return self._fragments.stage(*names, action.capture, value)
 
   def arrays(self) -> SavedIsland:
     """Returns the arrays after the last dispatched step, without copying them."""

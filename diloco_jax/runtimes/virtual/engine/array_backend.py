@@ -14,12 +14,13 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm.exchange import Arithmetic
 from diloco_jax.island import inner_state
-from diloco_jax.island.exchange.device_ops import Boundary
+from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.boundary import Boundary
 from diloco_jax.island.exchange.initial_parameters import InitialParameters
+from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.island.exchange.owner import Exchange
-from diloco_jax.island.exchange.plain import Plain
-from diloco_jax.island.multihost import group
 from diloco_jax.island.multihost.group import Host
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
@@ -80,7 +81,7 @@ class Contents(abc.ABC):
   """Arrays without a configuration, which keep contributions for a checker."""
 
   def __init__(
-    self, partition: A.Partition, *, alpha: float, upload: str | A.Codec,
+    self, partition: A.Partition, *, adopt: str, alpha: float, upload: str | A.Codec,
     download: str | A.Codec, tx: Any, rule: str | A.MergeFn,
     merges: Sequence[Any] | None, islands: int, start: Callable[[], Any],
     error_feedback: bool, error_decay: float,
@@ -92,7 +93,13 @@ class Contents(abc.ABC):
     self.residuals: dict[_Key, Host] = {}
     self.upload = upload
     self.error_feedback, self.error_decay = error_feedback, error_decay
-    self._alpha, self._download, self._start = alpha, download, start
+    self._download, self._start = download, start
+    decay = error_decay if error_feedback else None
+    design = programs.Design(Arithmetic(adopt, alpha, upload, decay), download)
+    where = jax.sharding.make_single_device_sharding(jax.local_devices()[0])
+    self._boundary = Boundary(
+      partition, design, jax.tree.map(lambda _: where, start())
+    )
     self._lives = 0
     self._store = functools.partial(
       Store, partition, tx, rule=rule, islands=islands, upload=upload,
@@ -105,11 +112,7 @@ class Contents(abc.ABC):
 
   def island(self, index: int, saved: SavedIsland | None) -> 'ArrayIsland':
     self._lives += 1  # as the world counts them
-    plain = Plain(
-      self.partition, Boundary(self.partition, self._alpha, None), self.upload,
-      self._download, group.ALONE, self.error_feedback, self.error_decay,
-    )  # fmt: skip
-    fragments = Exchange(self.partition, plain)
+    fragments = Exchange(self.partition, self._download, self._boundary)
     trainer = self.trainer(index, self._lives)
     made = ArrayIsland(self._start, fragments, trainer, saved)
     made.on_encoded = functools.partial(self._keep, index, fragments)
@@ -123,12 +126,21 @@ class Contents(abc.ABC):
     payload: transport.Payload,
   ) -> None:  # fmt: skip
     key = f'island/{index}', capture, fragment
-    anchor = fragments.anchors[fragment]
-    assert anchor is not None
+    anchor = fragments.fragments[fragment].host_anchor()
     largest = max(float(np.max(np.abs(x))) for x in anchor.values())
     self.encoded[key] = payload, largest
-    if found := fragments.captures[capture].memory:
-      self.residuals[key] = found.residual
+    if self.error_feedback:
+      own = fragments.captures[capture].held[programs.DELTA]
+      lost = fragments.fragments[fragment].held[programs.RULE]
+      specs = self.partition.specs(fragment)
+      sent = A.decode(A.from_buffers(specs, self.upload, payload.buffers))
+      pairs = zip(
+        on_host(own.arrays).values(), on_host(lost.arrays).values(), strict=True
+      )
+      self.residuals[key] = {
+        name: x + np.float32(self.error_decay) * y - np.asarray(sent[name])
+        for name, (x, y) in zip(sorted(specs), pairs, strict=True)
+      }
 
 
 class ArrayIsland:
@@ -178,7 +190,7 @@ class ArrayIsland:
     return tokens, loss
 
   def capture(self, fragment: int, capture: m.CaptureId) -> None:
-    self.params = self._fragments.capture(self.params, fragment, capture)
+    self._fragments.capture(self.params, fragment, capture)
 
   def adopt(self, fragment: int, version: m.Version | None) -> None:
     self.params = self._fragments.adopt(self.params, fragment, version)
@@ -200,7 +212,7 @@ class ArrayIsland:
     if not isinstance(value, transport.Payload):
       return False  # altered on its way
     names = action.fragment, action.version, action.digest, action.mode
-    return self._fragments.start_stage(*names, action.capture, value)()
+    return self._fragments.stage(*names, action.capture, value)
 
   def seeds(self) -> Sequence[Any]:
     params = self.params if self.params is not None else self._start()

@@ -1,0 +1,203 @@
+"""What runs on an island's devices at a step boundary, fragment by fragment.
+
+Every process of an island runs the same operations in the same order. They keep no
+state: each takes the parameters and groups of arrays, and returns both.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Protocol
+
+import jax
+
+from diloco_jax import algorithm as A
+from diloco_jax.island.exchange import moving
+from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.programs import ANCHOR
+from diloco_jax.island.exchange.programs import BROADCAST
+from diloco_jax.island.exchange.programs import CHECKS
+from diloco_jax.island.exchange.programs import CODEC
+from diloco_jax.island.exchange.programs import DELTA
+from diloco_jax.island.exchange.programs import MERGE
+from diloco_jax.island.exchange.programs import NEW
+from diloco_jax.island.exchange.programs import RULE
+from diloco_jax.island.exchange.programs import Group
+from diloco_jax.island.exchange.programs import Groups
+from diloco_jax.island.exchange.views import Views
+from diloco_jax.pytrees import PyTree
+from diloco_jax.training import sharding
+
+# The operations. An adoption is named by its mode: RULE, or a built-in one.
+START, SEND, REPEAT = 'start', 'send', 'repeat'
+RESUME = 'resume'  # It adopts after merges that the island may have missed.
+_OFFLOADED = ANCHOR, NEW, RULE, CODEC, DELTA
+
+
+class Loop(Protocol):
+  """Converts the parameters of a user's loop, as `own_loop.Placement` does."""
+
+  def inward(self, tree: PyTree) -> PyTree: ...
+
+  def updated(
+    self,
+    tree: PyTree,
+    names: Collection[str],
+    update: Callable[[PyTree], PyTree],
+    *,
+    adopts: bool,
+  ) -> PyTree: ...
+
+
+class Boundary:
+  """Runs the programs of each fragment.
+
+  Attributes:
+    design: The rule and the codecs.
+    programs: Those of each fragment.
+    offloads: Whether anchors and states wait in pinned host memory. It may be turned on
+      at any time, and differ between the processes.
+  """
+
+  def __init__(
+    self,
+    partition: A.Partition,
+    design: programs.Design,
+    shardings: PyTree,
+    *,
+    offloads: bool = False,
+    loop: Loop | None = None,
+  ) -> None:
+    self.design, self.offloads, self._loop = design, offloads, loop
+    self._views = Views(partition, shardings)
+    self._names = [sorted(x) for x in partition.names]
+    self.programs = []
+    for p in range(len(partition.sizes)):
+      shapes = {
+        name: jax.ShapeDtypeStruct(
+          partition.shapes[name], partition.dtypes[name], sharding=where
+        )
+        for name, where in partition.take(shardings, p).items()
+      }
+      self.programs.append(programs.of(design, shapes))
+    self._first = jax.tree.leaves(shardings)[0]
+
+  @property
+  def is_in_host_memory(self) -> bool:
+    """Whether a value that `hold` has placed lies in the memory of the host."""
+    return self.offloads or moving.is_one_cpu(self._first)
+
+  def shardings(self, fragment: int) -> dict[str, jax.sharding.Sharding]:
+    """Returns the sharding of every array of a fragment's groups, by its key."""
+    shapes = self.programs[fragment].shapes.values()
+    return {k: x.sharding for own in shapes for k, x in own.items()}
+
+  def hold(self, fragment: int, values: Mapping[str, PyTree]) -> Group:
+    """Places a group of the host, and waits so that no step has to."""
+    where = self.shardings(fragment)
+    if self.offloads:
+      where = {
+        k: where[k].with_memory_kind(sharding.HOST_MEMORY) for k in values
+      }
+    held = {k: moving.place(x, where[k]) for k, x in values.items()}
+    jax.block_until_ready(held)
+    return held
+
+  def _settled(self, results: PyTree) -> PyTree:
+    """Waits on several CPUs, which abort if the collectives of programs overlap."""
+    must_wait = self._first.num_devices > 1 and jax.default_backend() == 'cpu'
+    return jax.block_until_ready(results) if must_wait else results
+
+  def _moved(self, arrays: Group, memory: str) -> Group:
+    if not self.offloads:
+      return arrays
+    return {k: moving.to_memory(x, memory) for k, x in arrays.items()}
+
+  def _loaded(self, given: Groups, *kinds: str) -> Groups:
+    """Returns groups on the devices. A missing one is empty."""
+    return {
+      kind: programs.group(
+        kind, self._moved(given.get(kind, {}), 'device').values()
+      )
+      for kind in kinds
+    }
+
+  def _local(self, params: PyTree, fragment: int) -> tuple[jax.Array, ...]:
+    found = self._views.view(params, fragment)
+    return tuple(found[x] for x in self._names[fragment])
+
+  def _new(self, fragment: int, given: Groups) -> Group:
+    """Returns a broadcast's value, which may come whole, encoded or as a difference."""
+    own = self.programs[fragment]
+    if NEW in given:
+      return self._loaded(given, NEW)[NEW]
+    new: Group = self._settled(
+      own.decode(self._loaded(given, BROADCAST)[BROADCAST])
+    )
+    if A.quantizes(self.design.download):
+      new = self._settled(own.add(self._loaded(given, ANCHOR)[ANCHOR], new))
+    return new
+
+  def _adopt(
+    self, params: PyTree, fragment: int, mode: str, given: Groups
+  ) -> tuple[PyTree, Groups]:
+    own, local = self.programs[fragment], self._local(params, fragment)
+    if mode == REPEAT:
+      new = self._settled(
+        own.repeat(local, self._loaded(given, ANCHOR)[ANCHOR])
+      )
+    else:
+      new = self._new(fragment, given)
+    results = {NEW: given.get(NEW, new)}
+    if mode == RESUME:
+      before = self._loaded(given, RULE, ANCHOR)
+      results[RULE] = self._settled(own.trim(before[RULE], before[ANCHOR], new))
+    if mode in (REPEAT, RESUME) or not (needed := own.needs(mode)):
+      local = own.overwrite(local, new)
+    else:
+      groups = self._loaded({x: given.get(x, {}) for x in needed}, *MERGE)
+      groups[NEW] = new
+      local, state, has_worked = own.receive(local, groups, mode)
+      results |= {RULE: state, CHECKS: {CHECKS: has_worked}}
+    values = dict(zip(self._names[fragment], self._settled(local), strict=True))
+    return self._views.put(params, fragment, values), results
+
+  def _run(
+    self, params: PyTree, fragment: int, operation: str, given: Groups
+  ) -> tuple[PyTree, Groups]:
+    own = self.programs[fragment]
+    if operation == START:
+      return params, own.start(self._loaded(given, ANCHOR)[ANCHOR])
+    if operation == SEND:
+      groups = self._loaded(given, ANCHOR, RULE, CODEC)
+      return params, own.send(self._local(params, fragment), groups)
+    return self._adopt(params, fragment, operation, given)
+
+  def run(
+    self, params: PyTree, fragment: int, operation: str, given: Groups
+  ) -> tuple[PyTree, Groups]:
+    """Dispatches an operation. An adoption may donate the fragment's parameters."""
+    results: Groups = {}
+
+    def update(params: PyTree) -> PyTree:
+      params, found = self._run(params, fragment, operation, given)
+      results.update(self._settled(found))
+      return params
+
+    if self._loop is None or operation == START:
+      params = update(params)
+    else:
+      names, adopts = self._views.tensors(fragment), operation != SEND
+      params = self._loop.updated(params, names, update, adopts=adopts)
+    return params, {
+      kind: self._moved(x, sharding.HOST_MEMORY) if kind in _OFFLOADED else x
+      for kind, x in results.items()
+      if x
+    }
+
+  def warm_up(self, params: PyTree) -> None:
+    """Compiles the programs of a period, without allocating anything."""
+    if self._loop is not None:
+      params = self._loop.inward(params)
+    self._views.warm_up(params)
+    for own in dict.fromkeys(self.programs):
+      for lowered in own.lowered(encodes=not self.is_in_host_memory):
+        lowered.compile()

@@ -1,0 +1,328 @@
+"""Compiles `algorithm.exchange` for one fragment on an island's devices.
+
+A program takes and returns *groups* of arrays, whose keys are positions instead of
+names. So fragments of equal shapes share their compilations, unless a user's rule may
+read the names, and every group can travel between the hosts of an island.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+import functools
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import NamedSharding
+from jax.sharding import Sharding
+import numpy as np
+
+from diloco_jax import algorithm as A
+from diloco_jax.algorithm import compress
+from diloco_jax.algorithm import exchange
+from diloco_jax.algorithm import quantize
+from diloco_jax.protocol.settings import OVERWRITE
+from diloco_jax.pytrees import PyTree
+from diloco_jax.storage import named
+
+Group = dict[str, jax.Array]
+Groups = dict[str, Group]
+Shapes = dict[str, jax.ShapeDtypeStruct]
+
+ANCHOR, NEW = 'anchor', 'new'  # Global values in float32.
+RULE, CODEC = 'rule', 'codec'  # The states of the rule and of the upload codec.
+WIRE, DELTA = 'wire', 'delta'  # A contribution's message and pseudo-gradient.
+BROADCAST = 'broadcast'  # Its encoded arrays.
+CHECKS = (
+  'checks'  # It has one array: a sum of squares, and whether all is finite.
+)
+STATE = 'state'  # The paths of both states begin with this.
+MERGE = ANCHOR, NEW, RULE, WIRE, DELTA  # The arguments of `receive`.
+
+
+def group[T](kind: str, arrays: Iterable[T]) -> dict[str, T]:
+  """Returns arrays under keys that sort by position."""
+  return {f'{kind}{k:09d}': x for k, x in enumerate(arrays)}
+
+
+def _replicated(given: Sharding) -> Sharding:
+  is_named = isinstance(given, NamedSharding)
+  return given.update(spec=jax.P()) if is_named else given  # type: ignore[attr-defined]
+
+
+def by_rows(shape: tuple[int, ...], given: Sharding) -> Sharding:
+  """Gives each device a contiguous part of a tensor, where its rows divide.
+
+  The codecs' blocks follow the order in memory, so none of them then spans two
+  devices. Axes that already split the rows come first, to keep data in place.
+  """
+  if not isinstance(given, NamedSharding) or (devices := given.mesh.size) == 1:
+    return given
+  if math.prod(shape) < quantize.BLOCK * devices or shape[0] % devices:
+    return given
+  used = jax.tree.leaves(tuple(given.spec))
+  axes = tuple(dict.fromkeys([*used, *given.mesh.axis_names]))
+  return given.update(spec=jax.P(axes))
+
+
+class Design(NamedTuple):
+  """What the programs of all fragments have in common.
+
+  Attributes:
+    arithmetic: The rule and the upload codec.
+    download: The codec of broadcasts.
+    is_simulated: Whether the syncer takes each message from the devices. Every device
+      then has all of it and its norm, and the anchors lie as the parameters do.
+  """
+
+  arithmetic: exchange.Arithmetic
+  download: str | A.Codec = 'f32'
+  is_simulated: bool = False
+
+
+class Programs:
+  """The programs of a fragment.
+
+  Attributes:
+    shapes: The shapes and shardings of each kind of group.
+  """
+
+  def __init__(
+    self,
+    design: Design,
+    names: tuple[str, ...],
+    params: tuple[jax.ShapeDtypeStruct, ...],
+  ) -> None:
+    """Compiles nothing yet. `names` is sorted."""
+    self._design, self._arithmetic, self._names = (
+      design,
+      design.arithmetic,
+      names,
+    )
+    self._params = params
+    self._whole = _replicated(params[0].sharding)
+    self.shapes = self._shapes(params)
+    self._where = jax.tree.map(lambda x: x.sharding, self.shapes)
+    own, local = self._shardings, tuple(x.sharding for x in params)
+    self.start = jax.jit(self._start, out_shardings=own(RULE, CODEC))
+    self.send = jax.jit(
+      self._send, out_shardings=own(WIRE, DELTA, CODEC, CHECKS)
+    )
+    self.decode = jax.jit(self._decode, out_shardings=self._where[NEW])
+    # As a program of its own, the sum is rounded as it is on the syncer.
+    self.add = jax.jit(
+      lambda x, y: group(NEW, map(jnp.add, x.values(), y.values())),
+      out_shardings=self._where[NEW],
+    )
+    self.repeat = jax.jit(self._repeat, out_shardings=self._where[NEW])
+    self.trim = jax.jit(self._trim, out_shardings=self._where[RULE])
+    # The shardings are given, so that the training step need not compile again.
+    self.overwrite = jax.jit(self._overwrite, out_shardings=local)
+    self.receive = jax.jit(
+      self._receive,
+      static_argnums=2,
+      donate_argnums=0,
+      keep_unused=True,
+      out_shardings=(local, self._where[RULE], self._whole),
+    )
+
+  def _shardings(self, *kinds: str) -> PyTree:
+    return {x: self._where[x] for x in kinds}
+
+  def _shapes(
+    self, params: tuple[jax.ShapeDtypeStruct, ...]
+  ) -> dict[str, Shapes]:
+    design, upload = self._design, self._arithmetic.upload
+
+    def spread(
+      shape: tuple[int, ...], dtype: PyTree, given: Sharding
+    ) -> PyTree:
+      where = given if design.is_simulated else by_rows(shape, given)
+      return jax.ShapeDtypeStruct(shape, dtype, sharding=where)
+
+    values = [spread(x.shape, np.float32, x.sharding) for x in params]
+    tensors = self._tensors(group('', values))
+
+    def like_a_tensor(path: str, x: jax.ShapeDtypeStruct) -> PyTree:
+      """Shards an array as the tensor whose name and shape it has, or not at all."""
+      alike = (
+        k
+        for k, y in tensors.items()
+        if y.shape == x.shape and f'/{k}/' in f'/{path}/'
+      )
+      name = max(alike, key=len, default=None)
+      where = self._whole if name is None else tensors[name].sharding
+      return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
+
+    def encoded(codec: str | A.Codec) -> list[PyTree]:
+      return [spread(*x, self._whole) for x in A.encoded_spec(tensors, codec)]
+
+    found = {
+      kind: [like_a_tensor(*x) for x in state.items()]
+      for kind, state in states(self._arithmetic, tensors).items()
+    } | {
+      ANCHOR: values,
+      NEW: values,
+      DELTA: values if self._arithmetic.reads_delta else [],
+      WIRE: encoded(upload),
+      BROADCAST: encoded(design.download),
+      CHECKS: [jax.ShapeDtypeStruct((2,), np.float32, sharding=self._whole)],
+    }
+    return {kind: group(kind, x) for kind, x in found.items()}
+
+  def _tensors(
+    self, arrays: Mapping[str, PyTree] | tuple[PyTree, ...]
+  ) -> PyTree:
+    values = arrays.values() if isinstance(arrays, Mapping) else arrays
+    return dict(zip(self._names, values, strict=False))  # A group may be empty.
+
+  def _group(self, kind: str, tensors: Mapping[str, jax.Array]) -> Group:
+    return group(kind, (tensors[x] for x in sorted(tensors)))
+
+  def encoded(self, arrays: Group, codec: str | A.Codec) -> A.Encoded:
+    shapes = tuple(x.shape for x in self.shapes[NEW].values())
+    return A.Encoded(tuple(arrays.values()), codec, self._names, shapes)
+
+  def _rule_state(self, arrays: Group) -> PyTree:
+    like = jax.eval_shape(
+      self._arithmetic.rule.init, self._tensors(self.shapes[NEW])
+    )
+    leaves = [
+      jax.random.wrap_key_data(x, dtype=y.dtype)
+      if jnp.issubdtype(y.dtype, jax.dtypes.prng_key)
+      else x
+      for x, y in zip(arrays.values(), jax.tree.leaves(like), strict=True)
+    ]
+    return jax.tree.unflatten(jax.tree.structure(like), leaves)
+
+  def _start(self, anchor: Group) -> Groups:
+    found = _initial_states(self._arithmetic, self._tensors(anchor))
+    return {kind: group(kind, x.values()) for kind, x in found.items()}
+
+  def _send(self, local: tuple[jax.Array, ...], given: Groups) -> Groups:
+    where = tuple(self._where[NEW].values())
+    anchor = self._tensors(given[ANCHOR])
+    keys = sorted(compress.initial_state(anchor, self._arithmetic.upload))
+    sent = self._arithmetic.send(
+      anchor,
+      self._tensors(jax.lax.with_sharding_constraint(local, where)),
+      self._rule_state(given[RULE]),
+      dict(zip(keys, given[CODEC].values(), strict=True)),
+    )
+    encoded, squares = sent.encoded, 0.0
+    if self._design.is_simulated:
+      # An accelerator's compiler would remove a narrowing cast and its inverse.
+      encoded = jax.lax.optimization_barrier(encoded)
+      squares = sum(jnp.sum(x * x) for x in A.decode(encoded).values())
+    return {
+      WIRE: group(WIRE, encoded.arrays),
+      DELTA: self._group(DELTA, sent.delta),
+      CODEC: self._group(CODEC, sent.codec_state),
+      CHECKS: group(
+        CHECKS, [jnp.array([squares, sent.is_finite], jnp.float32)]
+      ),
+    }
+
+  def _decode(self, arrays: Group) -> Group:
+    return self._group(
+      NEW, A.decode(self.encoded(arrays, self._design.download))
+    )
+
+  def _repeat(self, local: tuple[jax.Array, ...], anchor: Group) -> Group:
+    base = self._tensors(anchor)
+    delta = exchange.pseudo_gradient(base, self._tensors(local))
+    return self._group(NEW, jax.tree.map(jnp.subtract, base, delta))
+
+  def _trim(self, residual: Group, anchor: Group, new: Group) -> Group:
+    kept = exchange.unsent(*map(self._tensors, (residual, anchor, new)))
+    return self._group(RULE, kept)
+
+  def _overwrite(self, local: tuple[jax.Array, ...], new: Group) -> PyTree:
+    # The next step donates its parameters, and the anchor must outlive that.
+    return jax.tree.map(jnp.copy, A.adopt_overwrite(local, tuple(new.values())))
+
+  def _receive(
+    self, local: tuple[jax.Array, ...], given: Groups, adopt: str
+  ) -> tuple[tuple[jax.Array, ...], Group, jax.Array]:
+    """Applies the rule, or else the built-in adoption that `adopt` names."""
+    arithmetic, included = self._arithmetic, None
+    if given[WIRE]:
+      encoded = self.encoded(given[WIRE], arithmetic.upload)
+      included = exchange.Sent(
+        encoded, self._tensors(given[DELTA]), {}, jnp.bool_(True)
+      )
+    state = self._rule_state(given[RULE])
+    if adopt != RULE:
+      arithmetic = exchange.Arithmetic(adopt, arithmetic.alpha)
+    anchor, new = self._tensors(given[ANCHOR]), self._tensors(given[NEW])
+    adopted, state, has_worked = arithmetic.receive(
+      self._tensors(local), anchor, new, state, included
+    )
+    return (
+      tuple(adopted[x] for x in self._names),
+      group(RULE, named.named({RULE: state}).values()),
+      jnp.bool_(True) if has_worked is None else has_worked,
+    )
+
+  def needs(self, adopt: str) -> tuple[str, ...]:
+    """Returns the kinds of groups that an adoption reads, besides the new value."""
+    arithmetic = self._arithmetic
+    if adopt != RULE:
+      arithmetic = exchange.Arithmetic(adopt)
+    if arithmetic.reads_merge:
+      return ANCHOR, RULE, WIRE, DELTA
+    return () if arithmetic.adopt == OVERWRITE else (RULE,)
+
+  def lowered(self, *, encodes: bool) -> Iterator[jax.stages.Lowered]:
+    """Yields the programs of a period, in which a broadcast may arrive encoded."""
+    shapes, local = self.shapes, self._params
+    if shapes[RULE] or shapes[CODEC]:
+      yield self.start.lower(shapes[ANCHOR])
+    yield self.send.lower(local, {x: shapes[x] for x in (ANCHOR, RULE, CODEC)})
+    if encodes and self._design.download != 'f32':
+      yield self.decode.lower(shapes[BROADCAST])
+    if encodes and A.quantizes(self._design.download):
+      yield self.add.lower(shapes[ANCHOR], shapes[NEW])
+    yield self.overwrite.lower(local, shapes[NEW])
+    if needed := self.needs(RULE):
+      given = {x: shapes[x] if x in (NEW, *needed) else {} for x in MERGE}
+      yield self.receive.lower(local, given, RULE)
+      if given[WIRE]:
+        yield self.receive.lower(local, given | {WIRE: {}, DELTA: {}}, RULE)
+
+
+def _initial_states(arithmetic: exchange.Arithmetic, anchor: PyTree) -> Groups:
+  codec = compress.initial_state(anchor, arithmetic.upload)
+  return {
+    RULE: named.named({STATE: arithmetic.rule.init(anchor)}),
+    CODEC: {f'{STATE}/{k}': codec[k] for k in sorted(codec)},
+  }
+
+
+def states(
+  arithmetic: exchange.Arithmetic, tensors: Shapes
+) -> dict[str, Shapes]:
+  """Returns the arrays of the groups RULE and CODEC in order, by their paths."""
+  paths: dict[str, list[str]] = {}
+
+  def made(anchor: PyTree) -> Groups:
+    found = _initial_states(arithmetic, anchor)
+    paths.update({kind: list(x) for kind, x in found.items()})
+    return found
+
+  plain = {
+    k: jax.ShapeDtypeStruct(x.shape, x.dtype) for k, x in tensors.items()
+  }
+  shapes = jax.eval_shape(made, plain)
+  return {kind: {k: shapes[kind][k] for k in x} for kind, x in paths.items()}
+
+
+_shared = functools.lru_cache(maxsize=256)(Programs)
+
+
+def of(design: Design, params: Shapes) -> Programs:
+  """Returns the programs for a fragment's shapes and shardings."""
+  names = tuple(sorted(params))
+  shapes = tuple(params[x] for x in names)
+  if design.arithmetic.own_rule is not None:
+    return Programs(design, names, shapes)
+  return _shared(design, tuple(group('', names)), shapes)
