@@ -81,7 +81,7 @@ part_colab() {
   "$python" -m pytest tests/host/program_cache_test.py \
     tests/algorithm/hoisting_test.py
   "$python" -m pytest -m slow "$two_processes" \
-    tests/island/exchange/device_codec_test.py::test_in_two_processes
+    tests/island/exchange/devices_test.py::test_in_two_processes
 }
 
 part_docs() {

@@ -26,7 +26,8 @@ from diloco_jax.pytrees import PyTree
 
 def pseudo_gradient(anchor: Tensors, local: Tensors) -> Tensors:
   """Returns Δ = Θ - θ in float32. `local` may have a leading axis of islands."""
-  return {k: anchor[k] - x for k, x in island_axis.widened(local).items()}
+  wide = island_axis.widened(local)
+  return {k: jnp.broadcast_to(anchor[k], x.shape) - x for k, x in wide.items()}
 
 
 class Sent(NamedTuple):

@@ -128,8 +128,7 @@ def connect(
     distributed: Whether all processes of `jax.distributed` are this island.
     fixed: Paths in `extra` of copies of the parameters that must never move.
     island_rule: What the island sends and how it adopts, as on all others.
-    offload: Whether anchors stay in pinned host memory. False is faster, and takes
-      4 bytes of accelerator memory per parameter.
+    offload: Whether the anchors stay in pinned host memory, which is slower.
 
   Raises:
     UserError: An argument, the layout or the configuration does not fit.
@@ -156,8 +155,7 @@ def connect(
         run, endpoint, access, given, params, peers, lost, timeout_s
       )
       undoing.callback(island.close)
-      _warm_up(island, params, extra, peers)
-      _join_loop(island, params, extra, run, timeout_s, workdir)
+      _join_loop(island, params, extra, peers, run, timeout_s, workdir)
   return island
 
 
@@ -165,10 +163,16 @@ def _join_loop(
   island: islands.LoopIsland,
   params: PyTree,
   extra: PyTree,
+  peers: group.Peers,
   run: RunConfig,
   timeout_s: float | None,
   workdir: str | os.PathLike[str] | None,
 ) -> None:
+  platforms.check_backend()
+  if peers.is_alone:
+    island.prefetch()
+  with xla.caching_small_programs():
+    island.warm_up(params, extra)
   client.join(island, timeout_s)
   if workdir is not None:
     _log_own_loop(island, pathlib.Path(workdir), run)
@@ -291,16 +295,6 @@ def _agree_on_rule(
     answer = ask(attachments.ISLAND_RULE, sketch)
   if answer:
     raise UserError([Problem('connect, island_rule', '', '', answer)])
-
-
-def _warm_up(
-  island: Island, params: PyTree, extra: PyTree, peers: group.Peers
-) -> None:
-  platforms.check_backend()
-  if peers.is_alone:
-    island.prefetch()
-  with xla.caching_small_programs():
-    island.warm_up(params, extra)
 
 
 def _warn_if_replaced(params: PyTree, island: Island, run: RunConfig) -> None:

@@ -117,8 +117,11 @@ def host_seconds(devices, codec):
     for k, (_, axis) in TENSORS.items()
   }
   planned = layout.layout(config_lib.resolve(config), theta)
-  fragments = layout.make_fragments(planned, where)
+  fragments = layout.make_fragments(
+    planned, layout.make_boundary(planned, where)
+  )
   fragments.take_up([theta])
+  fragments.is_training = True
   params = jax.tree.map(lambda x: x * 1.01, jax.device_put(theta, where))
   step = jax.device_get(A.encode({k: x / 100 for k, x in theta.items()}, codec))
   payload, seconds = Payload(codec, A.to_buffers(step)), []
@@ -126,12 +129,13 @@ def host_seconds(devices, codec):
     capture, version = m.CaptureId(1, k), m.Version(1, k)
     theta = A.stepped(theta, step) if A.quantizes(codec) else A.decode(step)
     digest = A.tree_digest(theta)
-    params = jax.block_until_ready(fragments.capture(params, 0, capture))
+    fragments.capture(params, 0, capture)
+    jax.block_until_ready(
+      [x.arrays for x in fragments.captures[capture].held.values()]
+    )
     began = time.process_time()
     fragments.delta(capture)
-    assert fragments.start_stage(
-      0, version, digest, 'rebase', capture, payload
-    )()
+    assert fragments.stage(0, version, digest, 'rebase', capture, payload)
     seconds.append(time.process_time() - began)
     params = jax.block_until_ready(fragments.adopt(params, 0, version))
     fragments.forget(capture)

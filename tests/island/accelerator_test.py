@@ -19,7 +19,7 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax import config as config_lib
 from diloco_jax.data.samples import Lease
-from diloco_jax.island.exchange.device_ops import on_host
+from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.runs import assembly
@@ -80,7 +80,7 @@ class AcceleratorTest(parameterized.TestCase):
     fragments = self.make_fragments(params, codec)
     params, _ = trainer.step(params, next(batches))
     local = jax.device_get(fragments.partition.take(params, 0))
-    params = fragments.capture(params, 0, m.CaptureId(1, 1))
+    fragments.capture(params, 0, m.CaptureId(1, 1))
     # This step donates what the island goes on with, not what was captured.
     trainer.step(params, next(batches))
     payload, healthy = fragments.delta(m.CaptureId(1, 1))
@@ -112,9 +112,7 @@ class AcceleratorTest(parameterized.TestCase):
     params, _ = trainer.step(params, next(batches))
     before = jax.tree.map(jnp.copy, params)
     digest = A.tree_digest(theta)
-    self.assertTrue(
-      fragments.start_stage(0, VERSION, digest, REBASE, None, payload)()
-    )
+    self.assertTrue(fragments.stage(0, VERSION, digest, REBASE, None, payload))
     adopted = fragments.adopt(params, 0, VERSION)
     after = jax.device_get(jax.tree.map(jnp.copy, adopted))
     jax.tree.map(
@@ -153,7 +151,7 @@ class AcceleratorTest(parameterized.TestCase):
       before = self.device.memory_stats()['bytes_in_use']
       digest = A.tree_digest(theta)
       self.assertTrue(
-        fragments.start_stage(0, VERSION, digest, REBASE, None, payload)()
+        fragments.stage(0, VERSION, digest, REBASE, None, payload)
       )
       taken[offload] = self.device.memory_stats()['bytes_in_use'] - before
     size = sum(x.nbytes for x in theta.values())

@@ -9,7 +9,7 @@ import pytest
 from diloco_jax import config as config_lib
 from diloco_jax.island import inner_state
 from diloco_jax.island.download_progress import DownloadProgress
-from diloco_jax.island.exchange import device_codec
+from diloco_jax.island.exchange import moving
 from diloco_jax.island.exchange.initial_parameters import InitialParameters
 from diloco_jax.island.own_loop.arguments import Arguments
 from diloco_jax.protocol import messages as m
@@ -20,7 +20,7 @@ from diloco_jax.runs import assembly
 from diloco_jax.runtimes.virtual import conditions as virtual_conditions
 from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.telemetry import logs
-from tests.island.exchanges import ShardedFragments
+from tests.island.exchanges import Fragments
 
 
 def values(seed):
@@ -53,9 +53,9 @@ class Syncer:
 
   def stage(self, fragments, base, mode=OVERWRITE):
     payload = self.newest.payload(self.message(base))
-    return fragments.start_stage(
+    return fragments.stage(
       0, self.version, self.newest.digest, mode, None, payload
-    )()
+    )
 
   def island(self, make=lambda: values(0)):
     fragments = assembly.make_fragments(self.planned)
@@ -86,22 +86,14 @@ def test_any_number_of_missed_versions(codec):
 
 
 @pytest.mark.integration
-def test_devices_that_decode_continue_after_several_differences():
+def test_devices_that_decode_continue_after_several_differences(monkeypatch):
+  monkeypatch.setattr(moving, 'is_one_cpu', lambda _: False)
   syncer = Syncer('int4')
   partition = syncer.planned.partition
   sharding = jax.NamedSharding(
     jax.sharding.Mesh(jax.devices()[:1], 'x'), jax.P()
   )
-  codec = device_codec.DeviceCodec(
-    partition,
-    0.0,
-    dict.fromkeys('wb', sharding),
-    False,
-    upload='int4',
-    download='int4',
-    error_feedback=False,
-  )
-  island = ShardedFragments(partition, codec)
+  island = Fragments(partition, upload='int4', download='int4')
   island.initial = InitialParameters(partition, lambda: values(0))
   params = jax.device_put(values(9), sharding)
   for missed, mode in ((1, OVERWRITE), (3, REBASE), (0, REBASE), (1, REBASE)):

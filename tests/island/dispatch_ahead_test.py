@@ -46,8 +46,8 @@ class Device:
     self._captured_at = {}
     self._awaited = 0  # The step that the island's only worker waits for.
     fragments = island._fragments
-    self._capture, self._start_delta = fragments.capture, fragments.start_delta
-    fragments.capture, fragments.start_delta = self.capture, self.start_delta
+    self._capture, self._delta = fragments.capture, fragments.delta
+    fragments.capture, fragments.delta = self.capture, self.delta
 
   def mark(self, step, tokens, scalar, is_loss):
     del scalar, is_loss
@@ -61,15 +61,11 @@ class Device:
     self._captured_at[capture] = self._island._step
     return self._capture(params, fragment, capture)
 
-  def start_delta(self, capture):
-    finish = self._start_delta(capture)
-    return lambda: self._delta(capture, finish)
-
-  def _delta(self, capture, finish):
+  def delta(self, capture):
     with self._changed:
       step = self._awaited = self._captured_at[capture]
       assert self._changed.wait_for(lambda: self._finished >= step, DEADLINE_S)
-    return finish()
+    return self._delta(capture)
 
   def _finish(self, step):
     with self._changed:

@@ -1,40 +1,32 @@
-"""Builds an island's exchange with each strategy."""
+"""Builds an island's exchange without a configuration."""
 
-from diloco_jax.island.exchange.by_rule import ByRule
-from diloco_jax.island.exchange.device_ops import Boundary
-from diloco_jax.island.exchange.on_shards import OnShards
+import jax
+
+from diloco_jax.algorithm.exchange import Arithmetic
+from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.boundary import Boundary
 from diloco_jax.island.exchange.owner import Exchange
-from diloco_jax.island.exchange.plain import Plain
 from diloco_jax.island.multihost import group
 
 
+def boundary(
+  partition, *, alpha=0.0, upload='f32', download='f32', adopt='rebase',
+  error_feedback=False, error_decay=1.0, rule=None, shardings=None, offload=False,
+):  # fmt: skip
+  """By default, the parameters are a flat dictionary on the first device."""
+  if shardings is None:
+    where = jax.sharding.make_single_device_sharding(jax.local_devices()[0])
+    shardings = dict.fromkeys(partition.shapes, where)
+  decay = error_decay if error_feedback else None
+  arithmetic = Arithmetic(adopt, alpha, upload, decay, rule)
+  design = programs.Design(arithmetic, download)
+  return Boundary(partition, design, shardings, offloads=offload)
+
+
 class Fragments(Exchange):
-  def __init__(
-    self, partition, *, alpha, upload, download, error_feedback=False,
-    shardings=None, offload=False, peers=group.ALONE, error_decay=1.0,
-  ):  # fmt: skip
-    boundary = Boundary(partition, alpha, shardings, offload)
-    plain = Plain(
-      partition, boundary, upload, download, peers, error_feedback, error_decay
-    )
-    super().__init__(partition, plain)
+  """The exchange of an island that is training."""
 
-  @property
-  def pending(self):
-    """For each unresolved capture, the memory if it is merged, and its whole Δ."""
-    return {
-      key: (x.memory, x.delta or {})
-      for key, x in self.captures.items()
-      if x.memory is not None
-    }
-
-
-class RuleFragments(Exchange):
-  def __init__(self, partition, boundary, upload, download, peers):
-    strategy = ByRule(partition, boundary, upload, download, peers)
-    super().__init__(partition, strategy)
-
-
-class ShardedFragments(Exchange):
-  def __init__(self, partition, codec, peers=group.ALONE):
-    super().__init__(partition, OnShards(codec, peers))
+  def __init__(self, partition, *, peers=group.ALONE, **settings):
+    made = boundary(partition, **settings)
+    super().__init__(partition, made.design.download, made, peers)
+    self.upload, self.is_training = made.design.arithmetic.upload, True

@@ -1,17 +1,14 @@
 """What a join, a recovery, a rollback and a reset do with a rule's state."""
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
 from diloco_jax import algorithm
-from diloco_jax.algorithm.checked_rule import CheckedRule
-from diloco_jax.island.exchange.rule_boundary import RuleBoundary
-from diloco_jax.island.multihost import group
+from diloco_jax.protocol.messages import CaptureId
 from diloco_jax.protocol.messages import Version
 from diloco_jax.transport.base import Payload
-from tests.island.exchanges import RuleFragments
+from tests.island.exchanges import Fragments
 
 # Its state is the value that it began with, plus 100 for each merge.
 RULE = algorithm.IslandRule(
@@ -23,13 +20,8 @@ class Island:
   def __init__(self):
     self.params = {'w': jnp.zeros(2)}
     partition = algorithm.partition(self.params, 1)
-    shardings = jax.tree.map(lambda x: x.sharding, self.params)
-    boundary = RuleBoundary(
-      partition, 0.0, shardings, False, rule=CheckedRule(RULE, 'overwrite', 0.0)
-    )
-    self.fragments = RuleFragments(
-      partition, boundary, 'f32', 'f32', group.ALONE
-    )
+    self.fragments = Fragments(partition, adopt='overwrite', rule=RULE)
+    self.fragments.is_training = False
 
   def receive(self, version, value, is_reset=False):
     """Returns the state after the adoption."""
@@ -37,13 +29,16 @@ class Island:
     payload = Payload(
       'f32', algorithm.to_buffers(algorithm.encode(theta, 'f32'))
     )
-    assert self.fragments.start_stage(
+    assert self.fragments.stage(
       0, version, algorithm.tree_digest(theta), 'overwrite', None, payload
-    )()
+    )
     if is_reset:
       self.params = self.fragments.adopt(self.params, 0, None)
     self.params = self.fragments.adopt(self.params, 0, version)
     assert self.params['w'][0] == value
+    self.fragments.capture(
+      self.params, 0, CaptureId(1, 1)
+    )  # It needs the state.
     (state,) = self.fragments.saved_memory().values()
     return state
 

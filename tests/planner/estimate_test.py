@@ -19,6 +19,7 @@ from diloco_jax.planner import estimate
 from diloco_jax.planner import footprint
 from diloco_jax.planner import report
 from diloco_jax.runs import assembly
+from diloco_jax.runs.memory import device_memory
 from diloco_jax.training import topologies
 from diloco_jax.training import tpu_compiler
 
@@ -92,14 +93,14 @@ class PlanTest(absltest.TestCase):
     here, there = (
       make_plan(mesh__offload=x, **settings) for x in (False, True)
     )
-    # Three captures, and of three received values the one that is adopted.
-    self.assertEqual(6 * there.chip['exchange'], 4 * here.chip['exchange'])
-    norms = 5 * 64  # whole on every chip, and so in the host 16 times
+    anchors = device_memory.ANCHORS
+    self.assertEqual(here.chip, there.chip | {anchors: here.anchors})
+    self.assertNotIn(anchors, there.chip)
+    self.assertGreater(16 * here.anchors, 4 * here.parameters)
     self.assertEqual(
-      there.host['anchors'] - here.host['anchors'], 4 * 15 * norms
+      sum(there.host.values()) - sum(here.host.values()),
+      16 * here.anchors - here.host['anchors'],
     )
-    # The largest fragment is the embedding, which is split.
-    self.assertEqual(there.host['waiting to be adopted'], 3 * 4 * 2**12 * 64)
 
   @pytest.mark.integration
   def test_the_link_that_a_plan_asks_for_is_enough(self):

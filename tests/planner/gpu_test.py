@@ -63,7 +63,7 @@ def test_a_config_for_tpus_is_scaled_to_the_gpus(capsys):
   flags = '--config=lm_1b', '--config.model.depth=3'
   code, found = plan(*flags, '--topology=h100:2x2')
   assert (code, found['chips'], found['local_chips']) == (0, 4, 2)
-  assert (found['attention'], found['codes_on_devices']) == ('cudnn', True)
+  assert found['attention'] == 'cudnn'
   assert found['chip_limit'] == int(0.9 * 84_942_979_072)
   assert (
     '--config.mesh.fsdp=4 --config.data.batch=32' in capsys.readouterr().err

@@ -35,7 +35,6 @@ def _plan(load, **changes):
     'period': 24,
     'step_s': MERGING_S / load / 24,
     'merges_packed': True,
-    'codes_on_devices': True,
     'checkpoints': 4,
     'topology': 'h100:1',
   }

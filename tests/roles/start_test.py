@@ -7,7 +7,6 @@ import pathlib
 import subprocess
 import sys
 import threading
-from unittest import mock
 
 import jax
 import numpy as np
@@ -18,7 +17,6 @@ from diloco_jax import config as config_lib
 from diloco_jax.host import collector
 from diloco_jax.host import xla
 from diloco_jax.host.clock import RealClock
-from diloco_jax.island.exchange.plain import Plain
 from diloco_jax.roles.syncer import Syncer
 from diloco_jax.runs.method import layout
 from diloco_jax.tasks.parameters_only import ParametersOnly
@@ -123,18 +121,6 @@ def test_a_cache_threshold_of_the_user_stays(
   assert getattr(jax.config, THRESHOLD) == before
 
 
-@pytest.mark.parametrize('is_restored', [False, True])
-def test_a_restored_island_does_not_wait_for_its_codecs(is_restored):
-  host = {'w': np.zeros(4, np.float32)}
-  parts = A.partition(host, 1)
-  fragments = Fragments(parts, alpha=0.0, upload='int4', download='int4')
-  if is_restored:
-    fragments.take_up([parts.take(host, 0)])
-  with mock.patch.object(Plain, '_compile_codecs') as compile_codecs:
-    fragments.warm_up(jax.device_put(host), ['overwrite'])
-  assert compile_codecs.called != is_restored
-
-
 def test_equal_fragments_compile_their_codecs_once_and_before_training(caplog):
   host = {name: np.ones(517, np.float32) for name in 'abc'}
   params = jax.device_put(host, jax.devices()[0])
@@ -144,9 +130,8 @@ def test_equal_fragments_compile_their_codecs_once_and_before_training(caplog):
     parts, alpha=0.0, upload='int4', download='int4', shardings=shardings
   )
   caplog.set_level('DEBUG', 'jax._src.dispatch')
-  message = 'XLA compilation of jit(_encode_difference)'
-  with jax.set_mesh(None):  # As in `connect`.
-    fragments.warm_up(params, ['overwrite'])
+  message = 'XLA compilation of jit(_send)'
+  fragments.warm_up(params)
   assert caplog.text.count(message) == 1
   fragments.take_up([parts.take(host, p) for p in range(3)])
   for p in range(3):

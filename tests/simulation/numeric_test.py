@@ -1,6 +1,8 @@
 """Numeric mode: arrays of production in the simulated world."""
 
+import contextlib
 import dataclasses
+import functools
 from unittest import mock
 
 from absl.testing import absltest
@@ -8,9 +10,11 @@ from absl.testing import parameterized
 import pytest
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import exchange
+from diloco_jax.algorithm.checked_rule import CheckedRule
 from diloco_jax.chaos import plan
-from diloco_jax.island.exchange import plain
-from diloco_jax.island.exchange.codec_memory import Memory
+from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.devices import Held
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
@@ -83,14 +87,13 @@ class NumericTest(parameterized.TestCase):
   @parameterized.parameters(0.0, 2.0)
   def test_a_wrong_shift_is_found(self, share):
     # Of the own steps in a version, none or twice as many are taken back.
-    real = A.rebase_shift
+    real = CheckedRule.receive
 
-    def wrong(theta, anchor, sent):
-      if sent is not None:
-        sent = {name: share * x for name, x in sent.items()}
-      return real(theta, anchor, sent)
+    def wrong(rule, local, merge, state):
+      sent = {name: share * x for name, x in merge.sent.items()}
+      return real(rule, local, merge._replace(sent=sent), state)
 
-    with mock.patch.object(A, 'rebase_shift', wrong):
+    with mutated(CheckedRule, 'receive', wrong):
       failures = (numeric.run_seed(x).failure for x in range(SEEDS))
       found = any(x and x.checker == 'ValuesAreTrue' for x in failures)
     self.assertTrue(found)
@@ -106,6 +109,16 @@ class NumericTest(parameterized.TestCase):
     self.assertIsNone(numeric.run_seed(38).failure)
 
 
+@contextlib.contextmanager
+def mutated(owner, name, function):
+  """Replaces a function of the exchange, and shares no program with other tests."""
+  with (
+    mock.patch.object(owner, name, function),
+    mock.patch.object(programs, '_shared', functools.cache(programs.Programs)),
+  ):
+    yield
+
+
 class SparseTest(parameterized.TestCase):
   SEEDS = (10, 11, 16, 18, 19, 22, 24, 35, 37, 49)
 
@@ -117,7 +130,12 @@ class SparseTest(parameterized.TestCase):
     self.assertEmpty(list(self.failures()))
 
   def test_a_lost_residual_is_found(self):
-    with mock.patch.object(plain, 'memory_after', return_value=None):
+    real = CheckedRule.receive
+
+    def forgetful(rule, local, merge, state):
+      return real(rule, local, merge, state)[0], state
+
+    with mutated(CheckedRule, 'receive', forgetful):
       self.assertIn('carries a residual', next(self.failures()))
 
   def test_a_residual_that_a_checkpoint_repeats_is_found(self):
@@ -141,7 +159,7 @@ class SparseTest(parameterized.TestCase):
       ).failure
 
     self.assertIsNone(failure())
-    with mock.patch.object(Memory, 'unsent', lambda self, *_: self):
+    with mutated(exchange, 'unsent', lambda residual, *_: residual):
       self.assertIn('carries a residual', failure().sentence)
 
   def test_a_residual_of_a_late_contribution_is_found(self):
@@ -149,8 +167,10 @@ class SparseTest(parameterized.TestCase):
 
     def commit_at_once(self, capture):
       own = self.captures[capture]
+      delta = own.held[programs.DELTA].arrays.values()
+      residual = Held(programs.group(programs.RULE, delta))
       result = real(self, capture)
-      self.fragments[own.fragment].memory = own.memory
+      self.fragments[own.fragment].held[programs.RULE] = residual
       return result
 
     with mock.patch.object(Exchange, 'delta', commit_at_once):

@@ -249,12 +249,14 @@ class Exchange:
     has_residual = arithmetic.error_decay is not None and own.is_unsure
     if mode == OVERWRITE and has_residual and not staged.included:
       return boundary_lib.RESUME
-    return RULE if mode == arithmetic.adopt else mode
+    return RULE if self.is_training and mode == arithmetic.adopt else mode
 
   def _apply(self, params: PyTree, own: Fragment, staged: Staged) -> PyTree:
     p, operation = own.number, KEEP
-    if params is not None and own.anchor is not None:
-      operation = self._operation(own, staged)
+    if params is not None:
+      operation = (
+        OVERWRITE if own.anchor is None else self._operation(own, staged)
+      )
     restarts = self._arithmetic.own_rule and operation != RULE
     if restarts and own.anchor is not None:
       restarts = not self._is_same(own.anchor, staged.value)
@@ -264,10 +266,11 @@ class Exchange:
       own.drop(ANCHOR)
     else:
       sent = staged.included.held if staged.included else {}
-      given = self._complete(own) | {
-        k: sent[k] for k in (WIRE, DELTA) if k in sent
-      }
-      given |= staged.held or {NEW: self._give(p, staged.value)}
+      given = dict(staged.held) or {NEW: self._give(p, staged.value)}
+      if operation != OVERWRITE or BROADCAST in given:
+        given |= self._complete(own) | {
+          k: sent[k] for k in (WIRE, DELTA) if k in sent
+        }
       params, results = self.devices.run(params, p, operation, given)
       own.held[ANCHOR] = results[NEW]
       own.held |= {

@@ -23,10 +23,10 @@ def noise(*seed):
 
 
 class Island:
-  def __init__(self, store):
+  def __init__(self, store, adopt='rebase'):
     self.fragments = Fragments(
       PARTITION, alpha=0.0, upload=store.upload, download=store.download,
-      error_feedback=True, error_decay=DECAY,
+      error_feedback=True, error_decay=DECAY, adopt=adopt,
     )  # fmt: skip
     self.fragments.take_up([{NAME: START['w']}])
     self.store, self.params = store, jax.tree.map(jnp.array, START)
@@ -35,22 +35,20 @@ class Island:
     self.params = {'w': self.params['w'] - delta}
 
   def send(self, capture):
-    self.params = self.fragments.capture(self.params, 0, capture)
+    self.fragments.capture(self.params, 0, capture)
     payload, _ = self.fragments.delta(capture)
     return self.store.decode(0, payload, self.store.upload)
 
   def adopt(self, told, mode, capture=None, base=None):
     version = m.Version(1, 1)
     payload = told.for_base(base)
-    assert self.fragments.start_stage(
-      0, version, told.digest, mode, capture, payload
-    )()
+    assert self.fragments.stage(0, version, told.digest, mode, capture, payload)
     self.fragments.forget(capture)
     self.params = self.fragments.adopt(self.params, 0, version)
 
   @property
   def residual(self):
-    return self.fragments.fragments[0].memory.residual[NAME]
+    return np.asarray(self.fragments.saved_memory()[f'0/residual/{NAME}'])
 
 
 def syncer(upload=None, download='f32'):
@@ -78,7 +76,7 @@ def run_round(store, islands, number, mode='rebase'):
 @pytest.mark.parametrize('mode', ['rebase', 'overwrite'])
 def test_rounds_follow_the_published_equations(mode):
   store = syncer()
-  islands = [Island(store), Island(store)]
+  islands = [Island(store, mode), Island(store, mode)]
   theta, errors = START['w'], [0.0, 0.0]
   for number in range(5):
     run_round(store, islands, number, mode)
@@ -168,11 +166,3 @@ def test_a_codec_that_changes_the_shape_of_its_state_is_refused():
 
   with pytest.raises(TypeError, match='shapes and dtypes of the state'):
     A.encode(START, A.custom_codec('growing', Growing()))
-
-
-def test_the_released_attributes_remain():
-  island, capture = Island(syncer()), m.CaptureId(1, 0)
-  island.fragments.fragments[0].anchor = {NAME: noise(0)}
-  island.send(capture)
-  _, whole = island.fragments.pending[capture]
-  np.testing.assert_array_equal(whole[NAME], noise(0))

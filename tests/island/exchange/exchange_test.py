@@ -1,7 +1,7 @@
 """An island's fragments and the syncer's store, codec by codec."""
 
 import pathlib
-from unittest import mock
+import re
 
 from absl.testing import absltest
 from absl.testing import parameterized
@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 
 from diloco_jax import algorithm as A
-from diloco_jax.island.exchange.device_ops import Boundary
-from diloco_jax.island.exchange.device_ops import on_host
+from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import BLEND
 from diloco_jax.protocol.settings import OVERWRITE
@@ -42,7 +41,12 @@ class Pair:
   """One island and the syncer, with one fragment; μ = 0 and η = 1."""
 
   def __init__(
-    self, upload='f32', download='f32', feedback=False, offload=False
+    self,
+    upload='f32',
+    download='f32',
+    feedback=False,
+    offload=False,
+    adopt=REBASE,
   ):
     self.store = Store(
       partition(),
@@ -60,6 +64,7 @@ class Pair:
       error_feedback=feedback,
       shardings={k: jax.device_put(0).sharding for k in SHAPES},
       offload=offload,
+      adopt=adopt,
     )
     self.store.seed([values(0)])
     self.version = m.Version(1, 0)
@@ -70,9 +75,9 @@ class Pair:
 
   def adopt(self, mode, capture, held=None):
     payload = self.sent.for_base(held)
-    ok = self.fragments.start_stage(
+    ok = self.fragments.stage(
       0, self.version, self.sent.digest, mode, capture, payload
-    )()
+    )
     if ok:
       # The machine drops the capture before it hands out the step plan.
       if capture is not None:
@@ -83,7 +88,7 @@ class Pair:
   def contribute(self):
     self.captures += 1
     capture = m.CaptureId(1, self.captures)
-    self.params = self.fragments.capture(self.params, 0, capture)
+    self.fragments.capture(self.params, 0, capture)
     payload, healthy = self.fragments.delta(capture)
     assert healthy
     return capture, self.store.decode(0, payload, self.store.upload)
@@ -114,9 +119,7 @@ class WarmUpTest(absltest.TestCase):
     pair = Pair(upload='int4', download='int8')
     pair.params = jax.device_put(pair.params, jax.devices()[0])
     jax.clear_caches()
-    # An island that has anchors already would leave its codecs for later.
-    with mock.patch.object(pair.fragments.fragments[0], 'anchor', None):
-      pair.fragments.warm_up(pair.params)
+    pair.fragments.warm_up(pair.params)
     pair.store.warm_up(1)
     with self.assertLogs('jax', 'WARNING') as logs, jax.log_compiles():
       capture, delta = pair.contribute()
@@ -124,39 +127,30 @@ class WarmUpTest(absltest.TestCase):
       jax.jit(lambda: 0, inline=False)()  # This one must be seen.
     compiled = [x for x in logs.output if 'Finished XLA compilation' in x]
     self.assertNotEmpty(compiled)
-    self.assertEmpty([x for x in compiled if 'code' in x])
+    self.assertEmpty(
+      [x for x in compiled if re.search('_(send|receive)|code', x)]
+    )
 
-  def test_equal_fragments_share_the_programs_of_the_given_modes(self):
+  def test_equal_fragments_share_their_programs(self):
     host = {f'layer_{k}': np.full((4, 3), k, np.float32) for k in range(4)}
-    params = jax.device_put(host, jax.devices()[0])
-    parts = A.partition(host, 4)
-    shardings = jax.tree.map(lambda x: x.sharding, params)
-    boundary = Boundary(parts, 0.0, shardings)
-    jax.clear_caches()
-    with self.assertLogs('jax', 'WARNING') as logs, jax.log_compiles():
-      boundary.warm_up(params, [REBASE])
-      for p in range(4):
-        _, params = boundary.capture(params, p)
-        shift = boundary.hold(p, parts.take(host, p))
-        params = boundary.adopt(params, p, REBASE, shift)
-    compiled = [x for x in logs.output if 'Finished XLA compilation' in x]
-    self.assertLen(compiled, 2)  # One copy and one shift.
-    for name, x in host.items():
-      np.testing.assert_array_equal(params[name], 2 * x)
+    fragments = Fragments(A.partition(host, 4))
+    self.assertLen(set(fragments.devices.boundary.programs), 1)
 
 
 class CaptureTest(parameterized.TestCase):
   @parameterized.parameters(jnp.float32, jnp.bfloat16)
   def test_a_capture_outlives_the_step_that_donates_its_source(self, dtype):
     params = {'w': jnp.arange(6, dtype=dtype), 'scale': jnp.ones((), dtype)}
-    shardings = jax.tree.map(lambda x: x.sharding, params)
-    boundary = Boundary(A.partition(params, 1), 0.0, shardings)
-    kept, params = boundary.capture(params, 0)
+    fragments = Fragments(A.partition(params, 1))
+    fragments.take_up(
+      [{k: np.zeros(x.shape, np.float32) for k, x in params.items()}]
+    )
+    fragments.capture(params, 0, m.CaptureId(1, 1))
     jax.jit(lambda x: jax.tree.map(jnp.negative, x), donate_argnums=0)(params)
     self.assertTrue(params['w'].is_deleted())
-    self.assertEqual(kept['w'].dtype, dtype)
-    self.assertEqual(kept['w'].tolist(), list(range(6)))
-    self.assertEqual(kept['scale'].tolist(), 1)
+    scale, w = fragments.delta(m.CaptureId(1, 1))[0].buffers
+    self.assertEqual(w.view(np.float32).tolist(), [-k for k in range(6)])
+    self.assertEqual(scale.view(np.float32).tolist(), [-1])
 
 
 class UploadTest(parameterized.TestCase):
@@ -183,7 +177,7 @@ class UploadTest(parameterized.TestCase):
     """Steps too small for the codec are lost, or add up until they are not."""
     left = {}
     for feedback in (False, True):
-      pair = Pair(upload='int4', feedback=feedback)
+      pair = Pair(upload='int4', feedback=feedback, adopt=OVERWRITE)
       start = pair.theta()
       for _ in range(20):
         w = np.full((40, 30), 0.01, np.float32)
@@ -290,7 +284,7 @@ class OffloadTest(parameterized.TestCase):
     """Nor where anchors come back from a checkpoint, or are put back."""
     results = []
     for offload in (False, True):
-      pair = Pair(upload=codec, download=codec, offload=offload)
+      pair = Pair(upload=codec, download=codec, offload=offload, adopt=mode)
       for seed in range(1, 4):
         pair.train(seed)
         capture, delta = pair.contribute()
@@ -298,10 +292,9 @@ class OffloadTest(parameterized.TestCase):
         self.assertTrue(pair.adopt(mode, capture, held))
         pair.fragments.take_up([on_host(pair.fragments.anchors[0])])
       kinds = {
-        x.sharding.memory_kind if isinstance(x, jax.Array) else 'NumPy'
-        for x in pair.fragments.anchors[0].values()
+        x.sharding.memory_kind for x in pair.fragments.anchors[0].values()
       }
-      self.assertEqual(kinds, {'pinned_host' if offload else 'NumPy'})
+      self.assertEqual(kinds, {'pinned_host' if offload else 'device'})
       again = pair.fragments.adopt(pair.params, 0, None)
       kept = on_host(pair.fragments.anchors[0])
       results.append((on_host(pair.params), on_host(again), kept))

@@ -14,8 +14,11 @@ from jax.sharding import PartitionSpec
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island.exchange import device_ops
+from diloco_jax.island.exchange import views
+from diloco_jax.protocol import messages as m
 from diloco_jax.training import sharding
+from diloco_jax.transport.base import Payload
+from tests.island.exchanges import Fragments
 
 SHAPES = {'embed': (512, 16), 'layers': {'w': (6, 16, 64), 'scale': (6, 16)}}
 SPECS = {
@@ -39,12 +42,13 @@ def main():
   )
   part = A.partition(host, FRAGMENTS, split=True)
   params = sharding.put(host, host, shardings)
-  edge = device_ops.Boundary(part, 0.5, shardings)
-  edge.warm_up(params)
+  fragments = Fragments(part, shardings=shardings)
+  fragments.take_up([part.take(host, p) for p in range(FRAGMENTS)])
+  fragments.warm_up(params)
 
   collectives = []
-  for p, sliced in edge._sliced.items():
-    leaves = device_ops._by_name(params)
+  for p, sliced in fragments.devices.boundary._views._sliced.items():
+    leaves = views._by_name(params)
     tensors = {name: leaves[name] for name in sliced.tensors}
     values = sliced.read(tensors)
     for text in (
@@ -60,18 +64,20 @@ def main():
   )
   captured = []
   for p in range(FRAGMENTS):
-    local, params = edge.capture(params, p)
-    captured.append(local)
-    ones = {x: np.ones(s.shape, np.float32) for x, s in part.specs(p).items()}
-    params = edge.adopt(params, p, 'rebase', edge.hold(p, ones))
-  before = part.assemble(host, map(device_ops.on_host, captured))
+    fragments.capture(params, p, capture := m.CaptureId(1, p))
+    captured += fragments.delta(capture)[0].buffers
+    theta = {name: x + 1 for name, x in part.take(host, p).items()}
+    payload = Payload('f32', A.to_buffers(A.encode(theta, 'f32')))
+    version, digest = m.Version(1, 1), A.tree_digest(theta)
+    assert fragments.stage(p, version, digest, 'rebase', None, payload)
+    params = fragments.adopt(params, p, version)
   result = {
     'split': sorted({x.tensor for x in part.slices.values()}),
     'collectives': collectives,
     'compiled': len(compiled),
-    'captured': jax.tree.all(jax.tree.map(np.array_equal, before, host)),
+    'captured': not any(map(np.any, captured)),
     'adopted': jax.tree.all(
-      jax.tree.map(lambda x, y: np.array_equal(x, y + 1), params, host)
+      jax.tree.map(lambda x, y: np.allclose(x, y + 1, atol=1e-6), params, host)
     ),
     'in_place': jax.tree.map(lambda x: x.sharding, params) == shardings,
   }

@@ -17,7 +17,6 @@ from diloco_jax import algorithm as A
 from diloco_jax.data.samples import DataOptions
 from diloco_jax.host import placing
 from diloco_jax.island.checkpoints import Keeper
-from diloco_jax.island.exchange.device_ops import Boundary
 from diloco_jax.island.follower import Follower
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import checkpoints as sharded_checkpoints
@@ -37,6 +36,7 @@ from diloco_jax.training.sharding import MeshOptions
 from diloco_jax.training.trainer import Trainer
 from diloco_jax.transport import base as transport
 from tests.island.exchanges import Fragments
+from tests.island.exchanges import boundary
 
 IS_GANG = len(sys.argv) > 2
 STEPS = 6
@@ -72,7 +72,7 @@ def follow(link):
   partition = A.partition(trainer.param_shapes, 2)
   follower = Follower(
     link,
-    Boundary(partition, ALPHA, trainer.param_shardings),
+    boundary(partition, alpha=ALPHA, shardings=trainer.param_shardings),
     params=params,
     extra=trainer.extra,
     put=trainer.put,
@@ -112,9 +112,9 @@ class Exchange:
       for name, x in self.partition.specs(fragment).items()
     }
     payload = transport.Payload('f32', A.to_buffers(A.encode(theta, 'f32')))
-    assert self.fragments.start_stage(
+    assert self.fragments.stage(
       fragment, version, A.tree_digest(theta), mode, capture, payload
-    )()
+    )
 
   def after(self, step, params):
     """The boundary after a step."""
@@ -125,7 +125,7 @@ class Exchange:
         self.stage(p, first, OVERWRITE)
         params = fragments.adopt(params, p, first)
     elif step == 2:
-      params = fragments.capture(params, 1, capture)
+      fragments.capture(params, 1, capture)
     elif step == 3:  # the next step has donated what was captured
       payload, healthy = fragments.delta(capture)
       assert healthy

@@ -9,7 +9,6 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax.config.builtin import topk_messages
-from diloco_jax.island.exchange import codec_memory
 from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.runs import assembly
 from tests.runs.method import methods_test
@@ -49,9 +48,9 @@ def test_a_resume_restores_the_memory(tmp_path, upload):
     own = {} if upload == 'topk' else {'upload': upload}
     diloco_jax.run(line.Line(), config, workdir=tmp_path, **own)
 
-  saved, real = [], codec_memory.flattened
+  saved, real = [], Exchange.saved_memory
   with mock.patch.object(
-    codec_memory, 'flattened', lambda x: saved.append(real(x)) or saved[-1]
+    Exchange, 'saved_memory', lambda x: saved.append(real(x)) or saved[-1]
   ):
     run(24)
   with mock.patch.object(
@@ -61,4 +60,4 @@ def test_a_resume_restores_the_memory(tmp_path, upload):
   restored = take_up.call_args.args[2]
   assert any(np.any(x) for x in restored.values())
   assert any('/state/' in x for x in restored) == (upload != 'topk')
-  np.testing.assert_equal(restored, saved[-1])
+  np.testing.assert_equal(restored, jax.device_get(saved[-1]))

@@ -1,4 +1,4 @@
-"""A sharded island encodes and adopts on its devices as one on a host does."""
+"""An island encodes and adopts on its devices, and moves only the messages."""
 
 import os
 import pathlib
@@ -10,13 +10,12 @@ import pytest
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import host_decoding
-from diloco_jax.island.exchange import device_codec
 from diloco_jax.runtimes.processes import hosts
 from tests import companions
 
 pytestmark = pytest.mark.integration
 
-COMPANION = pathlib.Path(__file__).with_name('device_codec_companion.py')
+COMPANION = pathlib.Path(__file__).with_name('devices_companion.py')
 
 
 def start(devices, *args):
@@ -44,28 +43,15 @@ def assert_succeed(*processes):
   )
 
 
-def test_in_one_process():
-  assert_succeed(start(4))
+@pytest.mark.parametrize('devices', [1, 4])
+def test_in_one_process(devices):
+  assert_succeed(start(devices))
 
 
 @pytest.mark.slow
 def test_in_two_processes():
   address = f'{hosts.LOOPBACK}:{hosts.free_port(hosts.LOOPBACK)}'
   assert_succeed(*(start(2, rank, address) for rank in range(2)))
-
-
-def test_which_islands_use_it():
-  def applies(devices, kind, upload):
-    mesh = jax.sharding.AbstractMesh((devices,), ('data',), (kind,))
-    return device_codec.applies(
-      [jax.NamedSharding(mesh, jax.P())], upload, 'f32'
-    )
-
-  kinds = jax.sharding.AxisType
-  assert applies(2, kinds.Auto, 'int4')
-  assert not applies(1, kinds.Auto, 'int4')
-  assert not applies(2, kinds.Auto, 'f32')
-  assert not applies(2, kinds.Explicit, 'int4')
 
 
 @pytest.mark.parametrize('codec', ['int8', 'int4', 'int2', 'fp4_e3m0'])

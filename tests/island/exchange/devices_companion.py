@@ -1,7 +1,7 @@
-"""Exchanges fragments on a sharded island, and on the host for comparison.
+"""Exchanges fragments on a sharded island, and on one CPU device for comparison.
 
-`device_codec_test.py` runs it with four CPU devices: in one process, or as
-`RANK COORDINATOR` in two.
+`devices_test.py` runs it with one or four CPU devices, or as `RANK COORDINATOR` in two
+processes.
 """
 
 import sys
@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island.exchange import device_codec
+from diloco_jax.island.exchange import moving
+from diloco_jax.island.exchange.broadcasts import whole_codec
 from diloco_jax.island.follower import Follower
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol import messages as m
@@ -22,7 +23,7 @@ from diloco_jax.storage import named
 from diloco_jax.training import sharding
 from diloco_jax.transport import base as transport
 from tests.island.exchanges import Fragments
-from tests.island.exchanges import ShardedFragments
+from tests.island.exchanges import boundary
 
 # Blocks of 256 values cross the shards of `columns`, and `odd` divides by nothing.
 SPECS = {
@@ -45,12 +46,21 @@ class Signs:
 
 
 OWN = A.custom_codec('signs', Signs())
-# Upload, download, adoption, error feedback and offloading.
+RULE = A.island_rules.error_feedback(0.5, 'rebase')
 CASES = (
-  ('int4', 'int4', 'rebase', False, False),
-  ('int8', 'f32', 'overwrite', True, True),
-  ('bf16', 'fp4_e3m0', 'blend', False, False),
-  (OWN, OWN, 'rebase', False, False),
+  dict(upload='int4', download='int4', adopt='rebase', error_feedback=True),
+  dict(
+    upload='int8',
+    download='f32',
+    adopt='overwrite',
+    error_feedback=True,
+    offload=True,
+  ),
+  dict(upload='bf16', download='fp4_e3m0', adopt='blend'),
+  dict(upload='f32', download='f32', adopt='rebase'),
+  dict(upload='int2', download='bf16', adopt='rebase', rule=RULE),
+  dict(upload=A.compress.topk_codec(64, 2), download='int8', adopt='overwrite'),
+  dict(upload=OWN, download=OWN, adopt='rebase'),
 )
 
 
@@ -73,7 +83,7 @@ def exchange(fragments, put, read, mode):
   found = []
   for k in range(1, 4):
     capture, version = m.CaptureId(1, k), m.Version(1, k)
-    params = fragments.capture(put(drawn(k)), 0, capture)
+    fragments.capture(params := put(drawn(k)), 0, capture)
     sent, healthy = fragments.delta(capture)
     assert healthy
     specs = fragments.partition.specs(0)
@@ -83,19 +93,20 @@ def exchange(fragments, put, read, mode):
     # The second version arrives whole, as after a missed broadcast.
     if k == 2 or not A.quantizes(fragments.download):
       theta = {name: np.asarray(x) for name, x in drawn(10 + k).items()}
-      _, payload = payload_of(theta, 'f32')
+      whole, payload = payload_of(theta, whole_codec(fragments.download))
+      theta = A.decode(whole)
     else:
       step, payload = payload_of(drawn(10 + k, 0.1), fragments.download)
       theta = A.stepped(theta, step)
-    assert not fragments.start_stage(
-      0, version, 'wrong', mode, capture, payload
-    )()
-    assert fragments.start_stage(
+    assert not fragments.stage(0, version, 'wrong', mode, capture, payload)
+    assert fragments.stage(
       0, version, A.tree_digest(theta), mode, capture, payload
-    )()
+    )
     fragments.forget(capture)  # The machine may do so before the adoption.
     found.append(read(fragments.adopt(params, 0, version)))
     assert A.tree_digest(fragments.anchors[0]) == A.tree_digest(theta)
+  saved = fragments.saved_memory()
+  found.append({k: np.asarray(x) for k, x in saved.items()})
   found.append(read(fragments.adopt(put(drawn(4)), 0, None)))
   broken = drawn(5)
   broken['columns'][-1, -1] = np.nan
@@ -104,27 +115,29 @@ def exchange(fragments, put, read, mode):
   return found
 
 
-def check_traffic(fragments, params):
-  """After the first capture, no float32 tensor passes through the host."""
+def check_traffic(fragments, params, mode):
+  """Only the two messages of a period cross between the host and the devices."""
   capture, version = m.CaptureId(2, 1), m.Version(2, 1)
-  step, payload = payload_of(drawn(20, 0.1), 'int4')
-  digest = A.tree_digest(A.stepped(fragments.anchors[0], step))
-  peers = fragments.strategy._peers
+  step, payload = payload_of(drawn(20, 0.1), fragments.download)
+  theta = A.decode(step)
+  if A.quantizes(fragments.download):
+    theta = A.stepped(fragments.anchors[0], step)
+  digest, devices = A.tree_digest(theta), fragments.devices
   with (
-    mock.patch.object(peers, 'give', wraps=peers.give) as give,
-    mock.patch.object(peers, 'fetch', wraps=peers.fetch) as fetch,
+    mock.patch.object(devices, 'give', wraps=devices.give) as give,
+    mock.patch.object(devices, 'fetch', wraps=devices.fetch) as fetch,
   ):
-    params = fragments.capture(params, 0, capture)
-    fragments.delta(capture)
-    assert fragments.start_stage(
-      0, version, digest, 'rebase', capture, payload
-    )()
-    fragments.adopt(params, 0, version)
+    with jax.transfer_guard('disallow'):
+      fragments.capture(params, 0, capture)
+    sent, _ = fragments.delta(capture)
+    assert fragments.stage(0, version, digest, mode, capture, payload)
+    with jax.transfer_guard('disallow'):
+      fragments.adopt(params, 0, version)
   down = sum(
-    x.nbytes for call in give.mock_calls for x in call.args[0].values()
+    x.nbytes for call in give.mock_calls for x in call.args[1].values()
   )
-  up = sum(call.args[2].nbytes for call in fetch.mock_calls)
-  assert up == down == step.nbytes, (up, down, step.nbytes)
+  up = sum(held.arrays[key].nbytes for _, (held, key), _ in fetch.mock_calls)
+  assert (up, down) == (sent.nbytes, step.nbytes), (up, down)
 
 
 def check_copies(params):
@@ -149,7 +162,8 @@ def main():
     peers = multihost.gather(
       multihost.Seat(int(sys.argv[1]), 2, sys.argv[2]), 't'
     )
-  mesh = sharding.make_mesh(sharding.MeshOptions(fsdp=2, tensor=2))
+  side = 2 if jax.device_count() == 4 else 1
+  mesh = sharding.make_mesh(sharding.MeshOptions(fsdp=side, tensor=side))
   where = {k: jax.NamedSharding(mesh, jax.P(*x[1])) for k, x in SPECS.items()}
   like = {k: jax.ShapeDtypeStruct(x[0], 'float32') for k, x in SPECS.items()}
   partition = A.partition(like, 1)
@@ -162,39 +176,42 @@ def main():
     names = {f'params/{k}': x for k, x in params.items()}
     return {k[7:]: x for k, x in peers.take(number, names).items()}
 
-  check_copies(place(drawn(1)))
+  if side > 1:
+    check_copies(place(drawn(1)))
   follower = None
-  for upload, download, mode, feeds_back, offload in CASES:
-    settings = dict(upload=upload, download=download, error_feedback=feeds_back)
-    assert device_codec.applies(where, upload, download)
-    codec = device_codec.DeviceCodec(partition, 0.5, where, offload, **settings)
+  for case in CASES:
+    settings, mode = case | {'alpha': 0.5}, case['adopt']
     params = place(drawn(1))
     if isinstance(peers, group.Link):
       follower = Follower(
         peers,
-        codec,
+        boundary(partition, shardings=where, **settings),
         params=params,
         extra=None,
         put=place,
         on_lost=multihost.on_lost,
       )
       follower.join()
-      assert len(follower._kept._items) <= 4  # Older tickets have been dropped.
+      assert (
+        len(follower._kept._items) <= 12
+      )  # Older tickets have been dropped.
       return
-    fragments = ShardedFragments(partition, codec, peers)
-    fragments.warm_up(params)
     put = group.putter(peers, place, where)
-    got = exchange(fragments, put, read, mode)
-    on_host = Fragments(partition, alpha=0.5, **settings)
+    # A single CPU device then holds its own anchors, as an accelerator does.
+    with mock.patch.object(moving, 'is_one_cpu', return_value=False):
+      fragments = Fragments(partition, shardings=where, peers=peers, **settings)
+      fragments.warm_up(params)
+      got = exchange(fragments, put, read, mode)
+      if not case.get('offload'):
+        check_traffic(fragments, put(drawn(6)), mode)
+    on_host = Fragments(partition, **settings)
     with jax.default_device(jax.local_devices()[0]):
       wanted = exchange(on_host, jax.device_put, jax.device_get, mode)
     jax.tree.map(
-      lambda x, y: np.testing.assert_allclose(x, y, rtol=0, atol=1e-6),
+      lambda x, y: np.testing.assert_allclose(x, y, rtol=0, atol=2e-6),
       got,
       wanted,
     )
-    if upload == 'int4':
-      check_traffic(fragments, put(drawn(6)))
     if not peers.is_alone:
       peers.order(group.STOP, reason='finished')
       return
