@@ -282,21 +282,11 @@ class RunDir:
       self.participants, self.advertised, self.island_state, self.outer,
     )  # fmt: skip
 
-  @property
-  def script_metadata(self) -> pathlib.Path:
-    """The config of `experiments/one_program.py` in version 0.4.0."""
-    return self.root / 'metadata' / '_ROOT_METADATA'
-
   # These list the files that exist.
-
-  def script_checkpoints(self) -> list[pathlib.Path]:
-    """Returns the checkpoints of that script, newest first."""
-    is_script = self.script_metadata.exists() and not self.config.exists()
-    return _newest_first(self.root) if is_script else []
 
   def newest_checkpoints(self, who: str) -> list[pathlib.Path]:
     """Returns the checkpoints of a participant, newest first."""
-    return _newest_first(self.checkpoints_of(who))
+    return newest_first(self.checkpoints_of(who))
 
   def ready_markers(self) -> list[pathlib.Path]:
     return sorted(self.runtime.glob('*.ready'))
@@ -319,6 +309,6 @@ class RunDir:
     return dict(sorted(found.items()))
 
 
-def _newest_first(folder: pathlib.Path) -> list[pathlib.Path]:
+def newest_first(folder: pathlib.Path) -> list[pathlib.Path]:
   numbered = (x for x in folder.glob('*') if x.name.isdecimal())
   return sorted(numbered, key=lambda x: -int(x.name))

@@ -22,6 +22,7 @@ from diloco_jax.host.fs import deferred
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import folders
 from diloco_jax.host.fs import locations
+from diloco_jax.migrations.buckets import PRIVATE_KEY
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import PROGRAM
@@ -34,7 +35,6 @@ _OTHER_PART = re.compile(rf'island_[0-9]+|{EVALUATOR}')
 _SYNCER_LOG = re.compile(r'(shards/[0-9]+/)?tape/syncer\.')
 _ATTEMPTS = 6
 _CACHE = str(_RELATIVE.progress)
-_KEY = str(_RELATIVE.private_key)  # Only a manifest of version 0.3.0 lists it.
 
 
 deferred.fetch = archive.fetch
@@ -63,7 +63,7 @@ def _is_below(path: str, *folders: pathlib.Path) -> bool:
 def _is_needed(
   path: str, want: Want, step: int | str | None, main: Manifest
 ) -> bool:
-  if path == _KEY:
+  if path == PRIVATE_KEY:
     return False
   if want is ALL or _is_below(path, _RELATIVE.config, _RELATIVE.provenance):
     return True
@@ -169,7 +169,9 @@ def synchronize(
       reused[path] = item.size
     else:
       blocks.remove(folder / path)
-  if odd := [x for x in sources if not capture.is_copied(x) and x != _KEY]:
+  if odd := [
+    x for x in sources if not capture.is_copied(x) and x != PRIVATE_KEY
+  ]:
     raise DamagedError(f'the manifest lists {odd[0]!r}, which no run uploads')
   missing = [x for x in sources if x not in present and is_needed(x)]
   size = sum(sources[x][1].size - reused.get(x, 0) for x in missing)

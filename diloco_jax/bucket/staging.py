@@ -16,8 +16,8 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import deferred
 from diloco_jax.host.fs import disk
-from diloco_jax.host.fs import folders
 from diloco_jax.host.fs import locations
+from diloco_jax.migrations import buckets as migrations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 
@@ -130,11 +130,8 @@ class Staging:
     return has_logs and stored <= _top_level(present)
 
   def count_files(self, head: Manifest) -> None:
-    """Declares the folders complete that version 0.6.0 had not uploaded yet."""
     if 'uploaded_s' not in self._record:
-      for path, item in capture.scan(self.folder).items():
-        if item.is_folder and not item.matches(head.entries.get(path)):
-          folders.count_files(self.folder / path)
+      migrations.count_files(self.folder, head)
 
   def make_way(self, head: Manifest) -> None:
     """Sets aside any work that the store lacks, before the store's is taken."""

@@ -4,6 +4,7 @@ from diloco_jax.data import options
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import readers
 
 
 def check(data: object) -> None:
@@ -20,7 +21,7 @@ def check(data: object) -> None:
       Problem(
         f'data.{name}',
         str(getattr(data, name)),
-        'its default in a run that began with version 0.1.0',
+        f'its default in {readers.FIRST_RUNS}',
         'start a new run, with init_from set to this one to keep its model',
       )
       for name in ('mixture', *options.SOURCE_SETTINGS)

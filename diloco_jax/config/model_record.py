@@ -2,17 +2,15 @@
 
 A model passes through resumes, branches and `init_from`, and each stage has only
 its own settings. So every run directory has a record, which a stage starts from
-that of the stage before it and extends. A run of version 0.6.0 or earlier has
-none, and its record is derived from its settings, its data and its ancestors.
+that of the stage before it and extends. Where it is missing,
+it is derived from its settings, its data and its ancestors.
 """
 
-import contextlib
 import json
 import pathlib
 import re
 from typing import NamedTuple
 
-from diloco_jax import features
 from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options
@@ -20,6 +18,7 @@ from diloco_jax.data import provenance
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import locations
+from diloco_jax.migrations import model_records
 from diloco_jax.run_dir import RunDir
 
 _ANCESTORS_MAX = 64
@@ -70,36 +69,11 @@ def read(workdir: pathlib.Path, ancestors_max: int = _ANCESTORS_MAX) -> Record:
   data = provenance.located(RunDir(workdir).provenance, run.data)
   if not isinstance(data, options.DataOptions):
     return Record()
-  found = Record(data.sequence, _has_token_ids(run, data))
+  found = Record(data.sequence, model_records.has_token_ids(run, data))
   source = re.sub(r'@(\d+|best)$', '', run.branch_from or run.init_from)
   if source and ancestors_max and not locations.is_url(source):
     found = found.joined(read(pathlib.Path(source), ancestors_max - 1))
   return found
-
-
-def _has_token_ids(run: RunConfig, data: options.DataOptions) -> bool:
-  """Looks at the data of an older run, as far as it is on this machine."""
-  # These import NumPy.
-  from diloco_jax.data.text import inputs
-  from diloco_jax.data.text.inputs import layouts
-  from diloco_jax.data.text.token_cache import prepared
-
-  def is_token_ids(path: str) -> bool:
-    if not locations.is_url(path):
-      with contextlib.suppress(UserError):
-        if made := prepared.stored(prepared.root_of(path)):
-          return not made.tokenizer
-        listing = inputs.find(path, knows_layouts=False)
-        return any(layouts.is_token_file(x.name) for x in listing.train)
-    has_more_than_bytes = (
-      getattr(run.model, 'vocab', 0) > features.tokenizer.Bytes.size
-    )
-    return layouts.is_token_file(path) or has_more_than_bytes
-
-  if data.tokenizer or not data.reading.uses_token_cache:
-    return False
-  paths = (x.options.path for x in options.sources(data))
-  return any(is_token_ids(x) for x in paths if x)
 
 
 def extend(workdir: pathlib.Path, more: Record) -> None:
@@ -125,4 +99,6 @@ def can_name_tokenizer(workdir: pathlib.Path, recorded: str, name: str) -> bool:
   """Returns whether a run without `data.tokenizer` may be given this one."""
   if recorded or not name:
     return False
-  return features.tokenizer.is_bytes(name) or read(workdir).has_token_ids
+  from diloco_jax.data.text import tokenizer
+
+  return tokenizer.is_bytes(name) or read(workdir).has_token_ids

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 import pathlib
 from typing import NamedTuple, cast
 
-from diloco_jax import features
 from diloco_jax import run_dir
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -38,13 +37,11 @@ class Parent(NamedTuple):
 
   def folder(self, *, with_state: bool = False) -> pathlib.Path:
     """Returns its run directory, or a download of that. Raises UserError."""
+    from diloco_jax.bucket import reading as bucket_reading
+
     if not with_state:
-      return features.bucket_reading.local(
-        self.location, features.bucket_reading.CONFIG
-      )
-    return features.bucket_reading.local(
-      self.location, features.bucket_reading.BRANCH, self.step
-    )
+      return bucket_reading.local(self.location, bucket_reading.CONFIG)
+    return bucket_reading.local(self.location, bucket_reading.BRANCH, self.step)
 
 
 def is_kept(path: str) -> bool:
@@ -61,9 +58,11 @@ def _agrees(path: str, mine: Value, parent: Mapping[str, object]) -> bool:
     named = locations.url_of(str(mine)) or str(mine)
     return any(hub.refers_to(named, x) for x in sources if x)
   if path == 'data.tokenizer' and mine and theirs:
-    return hub.refers_to(str(mine), str(theirs)) or features.tokenizer.digest(
+    from diloco_jax.data.text import tokenizer
+
+    return hub.refers_to(str(mine), str(theirs)) or tokenizer.digest(
       str(mine)
-    ) == features.tokenizer.digest(str(theirs))
+    ) == tokenizer.digest(str(theirs))
   return False
 
 

@@ -4,9 +4,8 @@ from collections.abc import Callable, Mapping
 import contextlib
 import dataclasses
 import pathlib
-from typing import NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
-from diloco_jax import features
 from diloco_jax.config import lora
 from diloco_jax.config import model_record
 from diloco_jax.config import parent
@@ -22,6 +21,9 @@ from diloco_jax.options import Value
 from diloco_jax.options import is_path
 from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import parse_step
+
+if TYPE_CHECKING:
+  from diloco_jax.models.pretrained import architecture
 
 # These choose how a model is computed and never come from a checkpoint.
 NOT_INHERITED = (
@@ -55,7 +57,7 @@ class _Origin(NamedTuple):
 
   source: str  # pinned
   task: str
-  model: 'features.architecture.Settings'
+  model: 'architecture.Settings'
   tokenizer: str
   lora: Mapping[str, Value]
   chat_template: str = ''
@@ -151,8 +153,10 @@ def _apply_parent(
     stored['data.tokenizer'] = flat['data.tokenizer']
   parent.inherit(flat, flags, schema.declarations(str(flat['task'])), stored)
   base = provenance.base_config(RunDir(folder).provenance)
+  from diloco_jax.models.pretrained import architecture
+
   origin = _recorded_origin(str(source), stored)._replace(
-    window=features.architecture.sliding_window(base)
+    window=architecture.sliding_window(base)
   )
   if origin.task == tasks.CONNECT:
     origin = origin._replace(task=tasks.closest(stored))
@@ -186,14 +190,12 @@ def source_run(
   name, _, text = source.rpartition('@')
   step = parse_step(text)
   if locations.is_url(source):
-    want = (
-      features.bucket_reading.MODEL
-      if with_model
-      else features.bucket_reading.CONFIG
-    )
+    from diloco_jax.bucket import reading as bucket_reading
+
+    want = bucket_reading.MODEL if with_model else bucket_reading.CONFIG
     if name and step is not None:
-      return features.bucket_reading.local(name, want, step), step
-    return features.bucket_reading.local(source, want), None
+      return bucket_reading.local(name, want, step), step
+    return bucket_reading.local(source, want), None
   if source and is_run(pathlib.Path(source)):
     return RunDir(source).last_trained().root, None
   if name and step is not None and is_run(pathlib.Path(name)):
@@ -223,10 +225,14 @@ def _read_chat_template(flat: dict[str, Value], recorded: str) -> None:
   given = str(flat.get('data.chat_template', ''))
   if given in ('', _CHATML) or '{{' in given or '{%' in given:
     return
-  path, text = features.tokenizer.locate(given), None
+  from diloco_jax.data.text import tokenizer
+
+  path, text = tokenizer.locate(given), None
+  from diloco_jax.data.text import chat_template
+
   with contextlib.suppress(OSError, UnicodeError):
     if path.is_dir():
-      text = features.chat_template.stored(path).get('default')
+      text = chat_template.stored(path).get('default')
     else:
       text = path.read_text(encoding='utf-8-sig')
   if not text and not (recorded and not path.exists()):
@@ -240,9 +246,12 @@ def _fill_in_chatml(flat: dict[str, Value]) -> None:
   """Without ChatML's end token, a turn ends with the tokenizer's own."""
   if flat.get('data.chat_template') != _CHATML:
     return
+  from diloco_jax.data.text import chat_dialect
+  from diloco_jax.data.text import tokenizer
+
   known, text = (
-    features.tokenizer.load(str(flat['data.tokenizer'])),
-    features.chat_dialect.CHATML,
+    tokenizer.load(str(flat['data.tokenizer'])),
+    chat_dialect.CHATML,
   )
   if known.end is not None and '<|im_end|>' not in getattr(known, 'added', ()):
     text = text.replace('<|im_end|>', '{{ eos_token }}')
@@ -259,14 +268,17 @@ def _split_adapter(
     source, str(recorded.get('init_from', ''))
   ):
     return {}
+  from diloco_jax.data.text import tokenizer
+  from diloco_jax.models.pretrained import peft_format
+
   if hub.refers_to(source, str(recorded.get('lora.adapter', ''))):
     source, base = str(recorded['lora.adapter']), str(recorded['init_from'])
     theirs = {x: cast(Value, recorded[f'lora.{x}']) for x in lora.CONTINUED}
-  elif features.peft_format.is_adapter(source := hub.pin(source)) or is_named:
-    adapter = features.peft_format.Adapter(source)
+  elif peft_format.is_adapter(source := hub.pin(source)) or is_named:
+    adapter = peft_format.Adapter(source)
     base, theirs = '' if is_named else adapter.base(), dict(adapter.settings())
-    if flat.get('data.tokenizer') == '' and features.tokenizer.main_file(
-      features.tokenizer.locate(source)
+    if flat.get('data.tokenizer') == '' and tokenizer.main_file(
+      tokenizer.locate(source)
     ):
       flat['data.tokenizer'] = source
   else:
@@ -305,6 +317,8 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
     if folder.is_file() or is_run(folder.parent):
       fix = f'give the folder {folder.parent}'
     raise UserError([Problem(where, got, _SOURCES, fix)])
+  from diloco_jax.models.pretrained import architecture
+
   if is_run(folder):
     earlier = stored_settings(folder)
     published = earlier['checkpoint.base_model'] or earlier['init_from']
@@ -312,23 +326,23 @@ def _read_origin(given: str, *, needs_tokenizer: bool) -> _Origin:
       base_model=str(published) if earlier['lora.rank'] else NO_BASE
     )
     base = provenance.base_config(RunDir(folder).provenance)
-    origin = origin._replace(window=features.architecture.sliding_window(base))
+    origin = origin._replace(window=architecture.sliding_window(base))
     copy = provenance.tokenizer_copy(RunDir(folder).provenance)
     if copy is None or hub.is_hub(origin.tokenizer):
       return origin
     return origin._replace(tokenizer=str(copy))
   config = hub.read_json(folder / hub.CONFIG)
-  model = features.architecture.to_settings(config, given)
+  model = architecture.to_settings(config, given)
   stored = {'base_dtype': str(config.get('dtype') or config.get('torch_dtype'))}
-  window = features.architecture.sliding_window(config)
+  window = architecture.sliding_window(config)
   origin = _Origin(
     source, tasks.LANGUAGE_MODEL, model, '', stored, window=window
   )
   if not needs_tokenizer:
     return origin
-  if (
-    features.tokenizer.main_file(features.tokenizer.locate(source)) is not None
-  ):
+  from diloco_jax.data.text import tokenizer
+
+  if tokenizer.main_file(tokenizer.locate(source)) is not None:
     return origin._replace(tokenizer=source)
   if model['vocab'] > _BYTE_LEVEL_VOCAB_MAX:
     got = 'a model without tokenizer.json or tokenizer.model'
@@ -357,8 +371,10 @@ def _inherit(
   theirs = {**defaults, **origin.model}
   accepted = {name: [value] for name, value in theirs.items()}
   if 'kv_heads' in theirs:
+    from diloco_jax.models.pretrained import architecture
+
     # A setting agrees if it describes the same model in another way.
-    actual = features.architecture.explicit(theirs)
+    actual = architecture.explicit(theirs)
     for name in ('kv_heads', 'head_size', 'mlp_size', 'embedding_scale'):
       accepted[name].append(actual[name])
     ratio = cast(float, flat['model.mlp_ratio'])

@@ -6,7 +6,6 @@ import json
 import pathlib
 import shlex
 
-from diloco_jax import features
 from diloco_jax.config import data as data_config
 from diloco_jax.config import model_record
 from diloco_jax.config import one_program
@@ -19,6 +18,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.options import DataOptions
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import script_folders
 from diloco_jax.run_dir import RunDir
 
 # These concern only the comparison of a stored result with a call.
@@ -204,7 +204,9 @@ def _can_branch(path: str) -> bool:
 
 def branch_flags(workdir: pathlib.Path, step: int | None = None) -> str:
   """Returns the flags that make a run's command start a branch of it."""
-  name = features.bucket_staging.location(workdir)
+  from diloco_jax.bucket import staging as bucket_staging
+
+  name = bucket_staging.location(workdir)
   source = shlex.quote(str(parent.Parent(name, step)))
   return (
     f'--workdir={shlex.quote(f"{name}-branch")} --config.branch_from={source}'
@@ -216,7 +218,7 @@ def _check_is_free(workdir: pathlib.Path) -> None:
 
   Empty folders are what a start that failed leaves behind.
   """
-  if RunDir(workdir).script_checkpoints():
+  if script_folders.checkpoints(RunDir(workdir)):
     got = 'Orbax checkpoints without a run directory'
     fix = 'if experiments/one_program.py wrote them, it also resumes them'
     raise UserError([Problem(f'--workdir={workdir}', got, '', fix)])

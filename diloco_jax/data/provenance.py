@@ -13,7 +13,6 @@ import pathlib
 import shutil
 from typing import NamedTuple
 
-from diloco_jax import features
 from diloco_jax.data import options
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.options import ImageOptions
@@ -60,7 +59,7 @@ class Fingerprint(NamedTuple):
 
 
 def fingerprint(folder: pathlib.Path) -> Fingerprint | None:
-  """Returns the recorded fingerprint; runs of version 0.1.0 have none."""
+  """Returns the recorded fingerprint, or None without one."""
   try:
     return Fingerprint.parse((folder / _FINGERPRINT_FILE).read_text('utf-8'))
   except (OSError, UnicodeError):
@@ -92,13 +91,15 @@ def record(
     base: A folder from which BASE_FILES are copied.
   """
   folder.mkdir(exist_ok=True)
-  is_named = tokenizer_path and not features.tokenizer.is_bytes(tokenizer_path)
+  from diloco_jax.data.text import tokenizer
+
+  is_named = tokenizer_path and not tokenizer.is_bytes(tokenizer_path)
   if is_named and tokenizer_copy(folder) is None:
-    source = features.tokenizer.locate(tokenizer_path)
+    source = tokenizer.locate(tokenizer_path)
     partial = folder / 'partial'
     if source.is_dir():
       partial.mkdir(exist_ok=True)
-      copy_files(source, partial, features.tokenizer.DEFINING_FILES)
+      copy_files(source, partial, tokenizer.DEFINING_FILES)
       partial.replace(folder / 'tokenizer')
     else:
       shutil.copyfile(source, partial)
@@ -138,9 +139,9 @@ def check_tokenizer(folder: pathlib.Path, tokenizer_path: str) -> None:
   copy = tokenizer_copy(folder)
   if copy is None or tokenizer_path != _paths(folder).get('tokenizer'):
     return
-  if features.tokenizer.digest(tokenizer_path) != features.tokenizer.digest(
-    str(copy)
-  ):
+  from diloco_jax.data.text import tokenizer
+
+  if tokenizer.digest(tokenizer_path) != tokenizer.digest(str(copy)):
     problem = Problem(
       f'data.tokenizer={tokenizer_path}',
       'files that have changed since the run began',
@@ -154,7 +155,9 @@ def fall_back_on(folder: pathlib.Path) -> None:
   """Lets this process use the run's tokenizer copy if the original is gone."""
   copy = tokenizer_copy(folder)
   if copy is not None:
-    features.tokenizer.add_fallback(str(_paths(folder).get('tokenizer')), copy)
+    from diloco_jax.data.text import tokenizer
+
+    tokenizer.add_fallback(str(_paths(folder).get('tokenizer')), copy)
 
 
 def _absolute(path: str) -> str:

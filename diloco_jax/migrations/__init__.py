@@ -7,7 +7,8 @@ and checkpoints in today's formats, each with one atomic rename.
 * `modules`: the earlier paths of the package's modules.
 * `readers` and `whole_corpus`: the text, as earlier releases read it.
 * `tensor_axes`: the tensors, as the first releases divided them.
-* `checkpoints` and `script_checkpoints`: stored arrays.
+* `checkpoints`, `script_checkpoints` and `script_folders`: stored arrays.
+* `buckets`, `model_records` and `positions`: what earlier runs lack or have besides.
 * `logs`: event logs that were written under other rules.
 
 Each module is on the layer of the package whose format it reads.

@@ -4,7 +4,7 @@ Reports and resumes only add up the decisions in a log, which every release writ
 alike. Only a replay decides them again, so it needs the rules that wrote them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 # The last release that replays each earlier version of the protocol.
 _RELEASES = {3: '0.10.0'}
@@ -21,6 +21,11 @@ def release_for(version: object) -> str:
   """Names the release that replays another version of the protocol than today's."""
   known = (x for number, x in _RELEASES.items() if number == version)
   return next((f'diloco_jax {x}' for x in known), 'a later diloco_jax')
+
+
+def had_own_optimizer(rows: Sequence[Mapping[str, object]]) -> bool:
+  """Before version 0.9, only the missing learning rate of islands' rows tells of one."""
+  return bool(rows) and not any('learning_rate' in x for x in rows)
 
 
 def settings(logged: Mapping[str, object]) -> dict[str, object]:

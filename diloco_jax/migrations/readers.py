@@ -6,6 +6,7 @@ A run's data positions count these tokens, so it keeps the reader that it began 
 from typing import NamedTuple
 
 NEWEST = 5
+FIRST_RUNS = 'a run that began with version 0.1.0'  # It has no token cache.
 
 
 class Reading(NamedTuple):

@@ -12,6 +12,7 @@ from diloco_jax.config import serialization
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import script_folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
 from diloco_jax.storage import arrays
@@ -20,7 +21,7 @@ from diloco_jax.telemetry import logs
 
 def configuration(run_dir: RunDir) -> RunConfig:
   """Returns the config with which the script began. Raises UserError."""
-  path = run_dir.script_metadata
+  path = script_folders.metadata(run_dir)
   try:
     text = json.loads(path.read_bytes())['custom_metadata']['config']
     return serialization.from_stored(json.loads(text))
@@ -42,7 +43,7 @@ def _global_params(folder: arrays.Folder, shapes: PyTree) -> PyTree:
 
 def read(run_dir: RunDir, shapes: PyTree) -> PyTree:
   """Returns the newest intact global model. Raises ValueError if there is none."""
-  for path in run_dir.script_checkpoints():
+  for path in script_folders.checkpoints(run_dir):
     try:
       params = _global_params(
         arrays.Folder(path / 'default', packed=True), shapes

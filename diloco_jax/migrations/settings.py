@@ -71,6 +71,7 @@ RETIRED = (
 )
 # Up to version 0.11, these defaults were constants, so any other value was chosen.
 _CONSTANTS = {'inner.lr': 6e-3, 'inner.muon_lr': 0.02, 'inner.muon_bf16': False}
+UNDIVIDED_RUNS = 'a run that began before version 0.4'  # See `divides_data`.
 FIRST_TENSORS = 'legacy'  # The value of `sync.tensors` up to version 0.2.
 
 # The values that shipped configs had up to a version, and those that they have now.

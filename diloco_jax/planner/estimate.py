@@ -667,10 +667,3 @@ def _syncer_parts(
     'contributions': run.island_count * contributions,
     'optimizer state for a newcomer': donation,
   }
-
-
-def _elements(tree: Any) -> int:
-  """On one chip, of shapes with shardings."""
-  return sum(
-    math.prod(x.sharding.shard_shape(x.shape)) for x in jax.tree.leaves(tree)
-  )

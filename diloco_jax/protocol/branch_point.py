@@ -29,7 +29,7 @@ class Point(NamedTuple):
     rows_per_step: The rows of all islands together, if they are in lock step.
     identity: Distinguishes a branch from its parent and from its siblings.
     parent_lr: In a branch, its parent's peak learning rate of AdamW. It is 0 if
-      the parent had an optimizer of its own, or version 0.6.0 began the branch.
+      the parent had an optimizer of its own, or it was not recorded.
     parent_muon_lr: The same for Muon, or 0 if the parent did not use it.
     is_longer: Whether a branch's schedule is longer than its parent's.
   """
@@ -50,7 +50,7 @@ class Point(NamedTuple):
     own = self.ledger
     ledger = [own.pool, list(own.divisions.items()), list(own.origins.items())]
     fields = self._asdict() | {'ledger': ledger}
-    if not self.parent_lr:  # The text is then as version 0.6.0 wrote it.
+    if not self.parent_lr:  # A stored text must stay as it is.
       del fields['parent_lr'], fields['parent_muon_lr'], fields['is_longer']
     return json.dumps(fields, separators=(',', ':'))
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import jax
 
-from diloco_jax import features
 from diloco_jax.config.schema import MetricsOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -330,7 +329,9 @@ class Evaluation:
       endpoint.close()
     else:
       planned = assembly.layout(run, self._trainer.param_shapes)
-      self._evaluator = features.client.make_evaluator(
+      from diloco_jax.roles import client
+
+      self._evaluator = client.make_evaluator(
         planned, endpoint, self._trainer.param_shapes, clock
       )
     self._metrics = recorder.open_metrics(
@@ -522,9 +523,9 @@ class Evaluation:
     more = {}
     sample = getattr(self._task, 'sample', None)
     if sample is not None:
-      is_bytes = features.tokenizer.is_bytes(
-        getattr(self._run.data, 'tokenizer', '')
-      )
+      from diloco_jax.data.text import tokenizer
+
+      is_bytes = tokenizer.is_bytes(getattr(self._run.data, 'tokenizer', ''))
       count = SAMPLE_BYTES if is_bytes else SAMPLE_TOKENS
       more['sample'] = sample(
         self._trainer.whole(params), count, jax.random.key(0)
@@ -569,7 +570,9 @@ def open_evaluation(
   task = assembly.with_workers(run, task)
   run_dir = RunDir(workdir)
   if endpoint is None:
-    endpoint = features.client.open_endpoint(
+    from diloco_jax.roles import client
+
+    endpoint = client.open_endpoint(
       discovery.addresses(run, workdir),
       discovery.read_token(run_dir.token),
       run.launch.transport,

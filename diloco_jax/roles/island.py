@@ -24,6 +24,7 @@ from diloco_jax.island.follower import Follower
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
+from diloco_jax.migrations.settings import UNDIVIDED_RUNS
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
 from diloco_jax.protocol.settings import RECONFIGURED
@@ -442,7 +443,7 @@ def _warn_of_old_sharding(context: Context) -> None:
     logs.tell(
       logs.WARNING,
       f'{_name(context.index)} skips some of its rows and repeats others, because'
-      ' a run that began before version 0.4 divides all data into'
+      f' {UNDIVIDED_RUNS} divides all data into'
       f' {run.lanes} shards. To read every row, start a new run with'
       ' init_from set to this one',
     )

@@ -5,8 +5,14 @@ data. `saved_models` and `directory` read and write what a run keeps, and `loadi
 `diloco_jax.load`.
 """
 
-from diloco_jax import features
 from diloco_jax.host.fs import deferred
 
+
+def _fetch(known: deferred.Record, path: str, offset: int) -> None:
+  from diloco_jax.bucket import archive
+
+  archive.fetch(known, path, offset)
+
+
 # Any run directory may be a staging folder, whose older files are only in its bucket.
-deferred.fetch = lambda *arguments: features.bucket_archive.fetch(*arguments)
+deferred.fetch = _fetch

@@ -21,6 +21,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
 from diloco_jax.migrations import script_checkpoints
+from diloco_jax.migrations import script_folders
 from diloco_jax.models.pretrained import architecture
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -200,7 +201,7 @@ def configuration(workdir: str | pathlib.Path) -> RunConfig:
   if not folder.exists():
     got = 'no such directory'
     raise UserError([Problem(str(workdir), got, 'a run directory', '')])
-  if RunDir(folder).script_checkpoints():
+  if script_folders.checkpoints(RunDir(folder)):
     run = script_checkpoints.configuration(RunDir(folder))
     code.allow_trusted(run, folder)
     return run

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from ml_collections import ConfigDict
 import optax
 
-from diloco_jax import features
 from diloco_jax.algorithm import IslandRule
 from diloco_jax.algorithm import MergeFn
 from diloco_jax.algorithm import TensorCodec
@@ -58,9 +57,9 @@ def _staged(
   workdir: locations.Location | None, runtime: str
 ) -> contextlib.AbstractContextManager[pathlib.Path | None]:
   if workdir is not None and locations.url_of(workdir):
-    return features.bucket_writing.staged(
-      workdir, has_token=runtime != 'virtual'
-    )
+    from diloco_jax.bucket import writing as bucket_writing
+
+    return bucket_writing.staged(workdir, has_token=runtime != 'virtual')
   return contextlib.nullcontext(
     None if workdir is None else pathlib.Path(workdir)
   )

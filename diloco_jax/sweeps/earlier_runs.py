@@ -88,7 +88,7 @@ def _folders(
     for name in candidates.get(_settings(asked, *_FILLED_IN), ()):
       there = stored[name]
       spread = design.on_all_devices(run, asked).mesh.data
-      # Before version 0.9, a baseline had the mesh of one island.
+      # A stored baseline may have the mesh of one island.
       is_free = run.is_added or (
         there.mesh.data == spread and run.folder not in found
       )

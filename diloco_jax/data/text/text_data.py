@@ -54,7 +54,7 @@ def source_warnings(
 class TextData:
   """Prepares the sources on first use, and makes batches of their tokens.
 
-  The default corpus, and the text of a run of version 0.1.0, are read whole and shuffled globally.
+  The default corpus, and the text of a reader without a token cache, are read whole and shuffled globally.
   All other sources go through the token cache.
   """
 

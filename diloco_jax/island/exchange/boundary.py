@@ -146,7 +146,7 @@ class Boundary:
       )
     else:
       new = self._new(fragment, given)
-    results = {NEW: given.get(NEW, new)}
+    results: Groups = {NEW: given.get(NEW) or new}
     if mode == RESUME:
       before = self._loaded(given, RULE, ANCHOR)
       results[RULE] = self._settled(own.trim(before[RULE], before[ANCHOR], new))

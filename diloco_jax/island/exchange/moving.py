@@ -18,8 +18,8 @@ def on_host(fragment: Mapping[str, PyTree]) -> dict[str, np.ndarray]:
 
 
 def is_one_cpu(where: Sharding) -> bool:
-  device, *others = where.device_set
-  return not others and device.platform == 'cpu'
+  devices: set[jax.Device] = where.device_set
+  return [x.platform for x in devices] == ['cpu']
 
 
 def _copy_to_cpu(x: np.ndarray | jax.Array, where: Sharding) -> jax.Array:

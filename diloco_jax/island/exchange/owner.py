@@ -101,13 +101,13 @@ class Exchange:
       self._arithmetic = boundary.design.arithmetic
       self._saved = SavedStates(partition, self._arithmetic)
     # Whether each adoption by a user's rule has worked, until that is known.
-    self._outcomes: collections.deque[jax.Array] = collections.deque()
+    self._outcomes: collections.deque[PyTree] = collections.deque()
     self._has_warned = False
 
   # What the devices hold.
 
   def _give(self, fragment: int, value: Anchor) -> Held:
-    arrays = programs.group(NEW, (value[x] for x in sorted(value)))
+    arrays: PyTree = programs.group(NEW, (value[x] for x in sorted(value)))
     if isinstance(next(iter(value.values())), jax.Array):
       return Held(arrays)  # The host shares it with the devices.
     return self.devices.give(fragment, arrays)

@@ -208,11 +208,12 @@ class Programs:
       self._rule_state(given[RULE]),
       dict(zip(keys, given[CODEC].values(), strict=True)),
     )
-    encoded, squares = sent.encoded, 0.0
+    encoded, squares = sent.encoded, jnp.float32(0)
     if self._design.is_simulated:
       # An accelerator's compiler would remove a narrowing cast and its inverse.
       encoded = jax.lax.optimization_barrier(encoded)
-      squares = sum(jnp.sum(x * x) for x in A.decode(encoded).values())
+      decoded = A.decode(encoded).values()
+      squares = jnp.stack([jnp.sum(x * x) for x in decoded]).sum()
     return {
       WIRE: group(WIRE, encoded.arrays),
       DELTA: self._group(DELTA, sent.delta),

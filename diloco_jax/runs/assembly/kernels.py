@@ -11,7 +11,6 @@ from jax.sharding import Mesh
 from jax.typing import DTypeLike
 import numpy as np
 
-from diloco_jax import features
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -87,10 +86,12 @@ def compile_step[S: Step](
         failure = _failed(error)
       if not (failure := _anywhere(failure)):
         return trainer, compiled
-    if is_named or choice.kernel in features.attention.rejected:
+    from diloco_jax.models.attention import rejected
+
+    if is_named or choice.kernel in rejected:
       got = f'{choice.kernel}, which {failure}'
       raise UserError([Problem('model.attention', got, '', 'try auto or xla')])
-    features.attention.rejected[choice.kernel] = failure
+    rejected[choice.kernel] = failure
     logs.tell(
       logs.WARNING,
       f'the attention kernel {choice.kernel} {failure}; falling back on '
@@ -108,7 +109,9 @@ def _check(run: RunConfig, task: Task, trainer: Step, choice: 'Choice') -> str:
       error = measure(choice.kernel, _dtype(run))
   except Exception as e:
     return _failed(e)
-  if error <= features.kernel_check.TOLERANCE:
+  from diloco_jax.models import kernel_check
+
+  if error <= kernel_check.TOLERANCE:
     return ''
   return f'disagrees with plain attention by a relative error of {error:.2g}'
 

@@ -5,7 +5,6 @@ import math
 import pathlib
 from typing import TYPE_CHECKING, NamedTuple
 
-from diloco_jax import features
 from diloco_jax.config import overrides
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
@@ -85,10 +84,10 @@ def settled(
 
 def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
   assert isinstance(run.data, options.DataOptions)
+  from diloco_jax.data.text import chat_template
+
   try:
-    template = features.chat_template.load(
-      run.data.tokenizer, run.data.chat_template
-    )
+    template = chat_template.load(run.data.tokenizer, run.data.chat_template)
   except UserError:  # Chat data will report it, and text needs none.
     return run
   made = task or assembly.make_task(run)
@@ -97,7 +96,9 @@ def _with_rows(run: RunConfig, task: Task | None) -> RunConfig:
   base, _ = warm_start.open_base(
     run, made, assembly.model_shapes(made, run.seed)
   )
-  if not (ids := features.untrained.tokens(base, sorted(template.special_ids))):
+  from diloco_jax.models.pretrained import untrained
+
+  if not (ids := untrained.tokens(base, sorted(template.special_ids))):
     return run
   names = ' '.join(
     k for k, x in getattr(template.tokenizer, 'added', {}).items() if x in ids

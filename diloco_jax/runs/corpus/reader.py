@@ -12,7 +12,6 @@ import numbers
 import re
 from typing import TYPE_CHECKING, cast
 
-from diloco_jax import features
 from diloco_jax.data import entry
 from diloco_jax.data import feed
 from diloco_jax.data import options
@@ -112,9 +111,11 @@ class Reader:
     ):
       return mixing.Origin(m.Sources(key, (1.0,)), keys=(key,))
     weights = tuple(x.weight for x in options.sources(text.data) if x.weight)
+    from diloco_jax.tasks import text as text_task
+
     return mixing.Origin(
       m.Sources(text.training_key()[:16], weights),
-      keys=tuple(x[:16] for x in features.text_task.TextTask.source_keys(text)),
+      keys=tuple(x[:16] for x in text_task.TextTask.source_keys(text)),
     )
 
   @functools.cached_property
@@ -224,7 +225,9 @@ def _ordered(
     shuffle = position.sources[0].shuffle
   if built_in.is_text(task):
     if position.sources:
-      task = features.text_task.TextTask.with_sources_at(task, position.sources)
+      from diloco_jax.tasks import text as text_task
+
+      task = text_task.TextTask.with_sources_at(task, position.sources)
     if position.mixtures:
       return task.with_shuffle(shuffle, position.mixtures)
   return task.with_shuffle(shuffle) if built_in.is_pipeline(task) else task

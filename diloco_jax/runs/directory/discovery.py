@@ -7,7 +7,6 @@ import pathlib
 from typing import Any
 
 from diloco_jax import errors
-from diloco_jax import features
 from diloco_jax.host.clock import RealClock
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
@@ -27,7 +26,9 @@ def clock(workdir: pathlib.Path) -> RealClock:
 def read_token(path: locations.Location) -> str:
   """The token in a file or at a URL. Raises UserError where there is none."""
   if url := locations.url_of(path):
-    return features.bucket_tokens.read(url)
+    from diloco_jax.bucket import tokens as bucket_tokens
+
+    return bucket_tokens.read(url)
 
   def refusal(got: str, expected: str) -> errors.UserError:
     fix = 'copy DIR/token from the run'

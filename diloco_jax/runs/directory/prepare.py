@@ -12,7 +12,6 @@ import tempfile
 import time
 from typing import Any, NamedTuple
 
-from diloco_jax import features
 from diloco_jax.chaos import real
 from diloco_jax.config import overrides
 from diloco_jax.config import resume
@@ -132,7 +131,9 @@ def prepare(
   if run.chaos:
     checks.append(lambda x: real.load(x.chaos, x.island_count, x.seed))
   if not by_ray and not is_in_process:
-    checks.append(features.listening.check_ports)
+    from diloco_jax.runs.directory import listening
+
+    checks.append(listening.check_ports)
   if has_islands and not run.is_one_program:
     checks.append(lambda x: assembly.check_gangs(x, task, devices_each))
   if has_islands and not by_ray and not devices_each:
@@ -354,8 +355,7 @@ def in_threads(
 def run_id(workdir: pathlib.Path) -> str:
   """Returns the ID in the checkpoints of a run that `in_threads` prepared.
 
-  Runs in virtual time, and those of `diloco_jax.run` in version 0.1.0, have no
-  token and the empty ID.
+  A run without a token, such as one in virtual time, has the empty ID.
   """
   return _run_id_of_token(workdir) if RunDir(workdir).token.exists() else ''
 
@@ -505,7 +505,9 @@ def without_model(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
   is_new = not RunDir(workdir).config.exists()
   resume.check_workdir(run, workdir)
   user_code.load(user_code.named(run))
-  features.listening.check_ports(run)
+  from diloco_jax.runs.directory import listening
+
+  listening.check_ports(run)
   tracking.check(run)
   with _told(workdir), contextlib.ExitStack() as locked:
     locked.callback(Lock(workdir).release)

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 
-from diloco_jax import features
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -75,9 +74,11 @@ def uploading(run: RunConfig, workdir: pathlib.Path) -> Iterator[None]:
 
   def fetch() -> None:
     if url:
+      from diloco_jax.bucket import reading as bucket_reading
+
       with contextlib.suppress(UserError, OSError):  # It is tried again.
         _fetch_unsent(run, workdir)
-        features.bucket_reading.local(url, features.bucket_reading.Want.METRICS)
+        bucket_reading.local(url, bucket_reading.Want.METRICS)
 
   with log.open('ab') as stream:
     process = subprocess.Popen(

@@ -19,6 +19,7 @@ from diloco_jax import algorithm
 from diloco_jax.config import serialization
 from diloco_jax.island import checkpoints as island_checkpoints
 from diloco_jax.migrations import script_checkpoints
+from diloco_jax.migrations import script_folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import PROGRAM
 from diloco_jax.run_dir import SYNCER
@@ -217,7 +218,7 @@ def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
   run_dir = RunDir(workdir)
   if run_dir.joined.exists():
     return _from_island(run_dir, shapes)
-  if run_dir.script_checkpoints():
+  if script_folders.checkpoints(run_dir):
     return script_checkpoints.read(run_dir, shapes)
   progress = [_progress(run_dir)]
   if run_dir.shards.is_dir():

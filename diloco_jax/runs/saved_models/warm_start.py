@@ -12,7 +12,6 @@ import jax
 import jax.numpy as jnp
 
 from diloco_jax import algorithm
-from diloco_jax import features
 from diloco_jax.config import model_record
 from diloco_jax.config import pretrained as pretrained_config
 from diloco_jax.config.schema import RunConfig
@@ -34,6 +33,9 @@ from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 from diloco_jax.training import frozen
+
+if TYPE_CHECKING:
+  from diloco_jax.models.pretrained import weights
 
 if TYPE_CHECKING:
   from diloco_jax.tasks.text import TextTask
@@ -111,7 +113,9 @@ def load_adapter(run: RunConfig, task: Task, shapes: PyTree) -> PyTree:
     raise UserError([Problem('init_from', 'a run', expected, '')])
   like, _ = frozen.split(task, shapes)
   wanted = {k: x.shape for k, x in named.leaves_by_name(like).items()}
-  found = features.peft_format.Adapter(run.lora.adapter).read(
+  from diloco_jax.models.pretrained import peft_format
+
+  found = peft_format.Adapter(run.lora.adapter).read(
     wanted, open_base(run, task, shapes)[0], run.lora.token_ids
   )
   return jax.tree.unflatten(jax.tree.structure(like), found.values())
@@ -143,7 +147,7 @@ def _read_source(
 
 def open_base(
   run: RunConfig, task: Task, shapes: PyTree
-) -> tuple['features.weights.Checkpoint', PyTree]:
+) -> tuple['weights.Checkpoint', PyTree]:
   """Opens a checkpoint of all parameters, or of exactly the frozen ones."""
   _, fixed = frozen.split(task, shapes)
   if run.lora.rank:
@@ -259,9 +263,7 @@ def _tokenizer(run: RunConfig) -> str:
   return getattr(run.data, 'tokenizer', '')
 
 
-def _open(
-  run: RunConfig, task: Task, shapes: PyTree
-) -> 'features.weights.Checkpoint':
+def _open(run: RunConfig, task: Task, shapes: PyTree) -> 'weights.Checkpoint':
   if not hub.is_hub(run.init_from) and not pathlib.Path(run.init_from).exists():
     expected = 'the checkpoint that this run starts from'
     fix = 'on an island, name your copy with --config.init_from'
@@ -272,13 +274,17 @@ def _open(
   if built_in.is_text(task):
     _check_options(run, task)
   wanted = {k: tuple(x.shape) for k, x in named.leaves_by_name(shapes).items()}
-  return features.weights.Checkpoint(run.init_from, wanted, _say)
+  from diloco_jax.models.pretrained import weights
+
+  return weights.Checkpoint(run.init_from, wanted, _say)
 
 
 def _check_options(run: RunConfig, task: 'TextTask') -> None:
   """A task made by hand may have the right shapes and compute another function."""
+  from diloco_jax.models.pretrained import architecture
+
   mine, theirs = (
-    features.architecture.explicit(dataclasses.asdict(x))
+    architecture.explicit(dataclasses.asdict(x))
     for x in (task.model, run.model)
   )
   ignored = (

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from diloco_jax.migrations import logs as migrations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry.analysis import overview
 
@@ -125,9 +126,8 @@ def line(setting: Setting, is_the_tasks: bool = False) -> str:
 
 
 def _has_own_optimizer(run: overview.Overview) -> bool:
-  """Before version 0.9, only the missing learning rate tells of one."""
-  is_logged = not run.rows or any('learning_rate' in x for x in run.rows)
-  return RunDir(run.workdir).own_optimizer.exists() or not is_logged
+  is_marked = RunDir(run.workdir).own_optimizer.exists()
+  return is_marked or migrations.had_own_optimizer(run.rows)
 
 
 def of_run(run: overview.Overview) -> str:
