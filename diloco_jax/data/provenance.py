@@ -75,6 +75,21 @@ def forget_fingerprint(folder: pathlib.Path) -> None:
   (folder / _FINGERPRINT_FILE).unlink(missing_ok=True)
 
 
+def _copy_tokenizer(folder: pathlib.Path, path: str) -> None:
+  from diloco_jax.data.text import tokenizer
+
+  if tokenizer.is_bytes(path):
+    return
+  source, partial = tokenizer.locate(path), folder / 'partial'
+  if source.is_dir():
+    partial.mkdir(exist_ok=True)
+    copy_files(source, partial, tokenizer.DEFINING_FILES)
+    partial.replace(folder / 'tokenizer')
+  else:
+    shutil.copyfile(source, partial)
+    partial.replace(folder / f'tokenizer{source.suffix}')
+
+
 def record(
   folder: pathlib.Path,
   *,
@@ -91,19 +106,8 @@ def record(
     base: A folder from which BASE_FILES are copied.
   """
   folder.mkdir(exist_ok=True)
-  from diloco_jax.data.text import tokenizer
-
-  is_named = tokenizer_path and not tokenizer.is_bytes(tokenizer_path)
-  if is_named and tokenizer_copy(folder) is None:
-    source = tokenizer.locate(tokenizer_path)
-    partial = folder / 'partial'
-    if source.is_dir():
-      partial.mkdir(exist_ok=True)
-      copy_files(source, partial, tokenizer.DEFINING_FILES)
-      partial.replace(folder / 'tokenizer')
-    else:
-      shutil.copyfile(source, partial)
-      partial.replace(folder / f'tokenizer{source.suffix}')
+  if tokenizer_path and tokenizer_copy(folder) is None:
+    _copy_tokenizer(folder, tokenizer_path)
   if base is not None:
     copy_files(base, folder, BASE_FILES)
   named = [data.path]
