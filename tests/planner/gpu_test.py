@@ -9,13 +9,17 @@ import subprocess
 import sys
 from unittest import mock
 
+import jax
+import numpy as np
 import pytest
 
+import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.config.builtin import tiny
 from diloco_jax.errors import UserError
 from diloco_jax.host import xla
+from diloco_jax.island.exchange import moving
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import preparation
@@ -152,11 +156,39 @@ def test_an_island_checks_its_worst_moment(monkeypatch, runtime, moment):
   monkeypatch.setattr(xla, 'platform', lambda mesh: 'gpu')
   monkeypatch.setattr(xla, 'step_options', lambda mesh: {})
   monkeypatch.setattr(device_memory, 'limit', lambda trainer: GIB)
-  device_memory.check(run, task, trainer, compiled)
+  assert not device_memory.check(run, task, trainer, compiled)
   step = tpu_compiler.describe(compiled).bytes
   monkeypatch.setattr(device_memory, 'limit', lambda trainer: step + 1)
   with pytest.raises(UserError, match=f'during one {moment}.*MEM_FRACTION'):
     device_memory.check(run, task, trainer, compiled)
+
+
+@pytest.mark.integration
+def test_anchors_that_do_not_fit_are_offloaded_and_change_no_result(
+  monkeypatch,
+):
+  config = tiny.get_config()
+  config.preset, config.launch.runtime = 'diloco', 'threads'
+  run = config_lib.resolve(config)
+  task = assembly.make_task(run)
+  trainer = assembly.make_trainer(run, task)
+  compiled = trainer.compile(preparation.blank_batch(task))
+  with monkeypatch.context() as patch:
+    patch.setattr(xla, 'platform', lambda mesh: 'gpu')
+    patch.setattr(xla, 'step_options', lambda mesh: {})
+    patch.setattr(device_memory, 'limit', lambda trainer: GIB)
+    require = mock.Mock(wraps=device_memory.require)
+    patch.setattr(device_memory, 'require', require)
+    assert not device_memory.check(run, task, trainer, compiled)
+    peak = max(require.call_args.args[2].values())
+    patch.setattr(device_memory, 'limit', lambda trainer: peak - 1)
+    assert device_memory.check(run, task, trainer, compiled)
+  expected = diloco_jax.run(task, config, 'threads').params
+  monkeypatch.setattr(device_memory, 'check', lambda *_: True)
+  with mock.patch.object(moving, 'to_memory', wraps=moving.to_memory) as moved:
+    found = diloco_jax.run(task, config, 'threads').params
+  assert {x.args[1] for x in moved.mock_calls} == {'device', 'pinned_host'}
+  jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
 def test_only_one_module_uses_private_names_of_jax():

@@ -18,12 +18,14 @@ import pytest
 import diloco_jax
 from diloco_jax import algorithm
 from diloco_jax.chaos import plan
+from diloco_jax.methods import METHODS
 from diloco_jax.runs.memory import device_memory
 from diloco_jax.runtimes.virtual import conditions
 from diloco_jax.runtimes.virtual.engine import syncer_host
 from diloco_jax.runtimes.virtual.engine.island_host import IslandHost
 from diloco_jax.simulation import replay
 from diloco_jax.syncer import device_merge
+from diloco_jax.training.train_step import TrainStep
 from tests import releases
 from tests.runtimes.virtual import trial
 
@@ -85,6 +87,13 @@ CASES = {
     'sync.upload': 'topk',
     'sync.error_feedback': True,
     'sync.error_decay': 0.9,
+  },
+  'own rule and codec': {
+    'sync.island_rule': 'tests.own_methods.parts:stateful',
+    'sync.upload': 'tests.own_methods.parts:Halving',
+    'sync.download': 'tests.own_methods.parts:Halving',
+    'faults': trial.CRASHES,
+    'checkpoint.every_s': 5.0,
   },
   'data parallelism': {
     'preset': 'data_parallel',
@@ -159,6 +168,49 @@ def test_merges_equal_the_reference_also_in_several_stacks(rule, rows):
     np.testing.assert_allclose(
       found[name], x, rtol=1e-5, atol=1e-6, err_msg=name
     )
+
+
+def largest_read(method):
+  """Returns the size of the largest array that NumPy reads in the middle of a run."""
+  sizes, steps = [0], mock.Mock()
+
+  def watching(real):
+    def read(x, *arguments, **options):
+      if isinstance(x, jax.Array) and 8 < steps.call_count < 100:
+        sizes.append(x.size)
+      return real(x, *arguments, **options)
+
+    return read
+
+  def step(*arguments, real=TrainStep.__call__):
+    steps()
+    return real(*arguments)
+
+  config = trial.config(method=method, steps=128)
+  config.metrics.eval_every_steps = 128
+  with (
+    mock.patch.object(TrainStep, '__call__', step),
+    mock.patch.object(np, 'asarray', watching(np.asarray)),
+    mock.patch.object(np, 'array', watching(np.array)),
+  ):
+    trial.run(config)
+  assert steps.call_count >= 100
+  return max(sizes)
+
+
+# The first has an island rule, a codec and a merge of its own.
+ON_ISLANDS = (
+  'demo',
+  *sorted({*METHODS} - {'demo', 'des_loc', 'eager', 'qsr', 'scaffold'}),
+)
+
+
+@pytest.mark.parametrize('method', ON_ISLANDS)
+def test_no_method_moves_a_fragment_to_the_host(method):
+  assert largest_read(method) < 64
+  if method == 'demo':
+    with without_shortcuts():
+      assert largest_read(method) >= 64
 
 
 def test_an_exchange_that_does_not_fit_goes_through_the_host(capsys):
