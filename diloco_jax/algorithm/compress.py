@@ -210,6 +210,10 @@ def codec_name(codec: str | Codec) -> str:
   return codec.name if isinstance(codec, Codec) else codec
 
 
+def is_users(codec: str | Codec) -> bool:
+  return isinstance(codec, Codec) and not codec.name.startswith(f'{TOPK}-')
+
+
 def quantizes(codec: str | Codec) -> bool:
   """Returns whether a codec is so coarse that it suits only differences."""
   return _codec(codec).quantizes

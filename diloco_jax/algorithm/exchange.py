@@ -75,11 +75,6 @@ class Arithmetic:
   def reads_delta(self) -> bool:
     return self.own_rule is not None or self.error_decay is not None
 
-  @property
-  def reads_merge(self) -> bool:
-    """Whether `receive` needs more of a merge than the new value."""
-    return self.reads_delta or self.adopt == 'rebase'
-
   def send(
     self, anchor: Tensors, local: Tensors, state: PyTree, codec_state: Tensors
   ) -> Sent:

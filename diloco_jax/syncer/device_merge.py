@@ -18,6 +18,7 @@ import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import agreement
+from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import outer
 from diloco_jax.algorithm import pseudogradient
 from diloco_jax.pytrees import PyTree
@@ -60,6 +61,11 @@ class Contribution:
 
 
 def _decoded_stack(given: Sequence[A.Encoded]) -> Tensors:
+  if compress.is_users(given[0].codec):  # Its decoder may call Python.
+    decoded: Tensors = jax.tree.map(
+      lambda *x: jnp.stack(x), *map(A.decode, given)
+    )
+    return decoded
   stacked = jax.tree.map(lambda *x: jnp.stack(x), *given)
   return jax.vmap(A.decode)(stacked)
 

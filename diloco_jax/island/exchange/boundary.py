@@ -26,7 +26,7 @@ from diloco_jax.island.exchange.views import Views
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import sharding
 
-# The operations. An adoption is named by its mode: RULE, or a built-in one.
+# The operations. An adoption is named by its mode: `programs.BY_RULE`, or a built-in one.
 START, SEND, REPEAT = 'start', 'send', 'repeat'
 RESUME = 'resume'  # It adopts after merges that the island may have missed.
 _OFFLOADED = ANCHOR, NEW, RULE, CODEC, DELTA
@@ -153,9 +153,11 @@ class Boundary:
     if mode in (REPEAT, RESUME) or not (needed := own.needs(mode)):
       local = own.overwrite(local, new)
     else:
-      groups = self._loaded({x: given.get(x, {}) for x in needed}, *MERGE)
-      groups[NEW] = new
-      local, state, has_worked = own.receive(local, groups, mode)
+      groups = self._loaded({x: given.get(x, {}) for x in needed}, RULE, *MERGE)
+      groups[NEW], state = new, groups.pop(RULE)
+      memory = {x.sharding.memory_kind for x in given.get(RULE, {}).values()}
+      receive = own.receive[memory == {sharding.HOST_MEMORY}]
+      local, state, has_worked = receive(local, state, groups, mode)
       results |= {RULE: state, CHECKS: {CHECKS: has_worked}}
     values = dict(zip(self._names[fragment], self._settled(local), strict=True))
     return self._views.put(params, fragment, values), results
@@ -199,5 +201,7 @@ class Boundary:
       params = self._loop.inward(params)
     self._views.warm_up(params)
     for own in dict.fromkeys(self.programs):
-      for lowered in own.lowered(encodes=not self.is_in_host_memory):
+      for lowered in own.lowered(
+        encodes=not self.is_in_host_memory, offloads=self.offloads
+      ):
         lowered.compile()

@@ -48,7 +48,9 @@ def to_memory(x: jax.Array, kind: str) -> jax.Array:
   if x.sharding.memory_kind == kind:
     return x
   shards = [
-    jax.device_put(y.data, y.data.sharding.with_memory_kind(kind))
+    jax.device_put(
+      y.data, y.data.sharding.with_memory_kind(kind), may_alias=False
+    )
     for y in x.addressable_shards
   ]
   where = x.sharding.with_memory_kind(kind)

@@ -48,6 +48,7 @@ from diloco_jax.island.exchange.initial_parameters import InitialParameters
 from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.island.exchange.programs import ANCHOR
 from diloco_jax.island.exchange.programs import BROADCAST
+from diloco_jax.island.exchange.programs import BY_RULE
 from diloco_jax.island.exchange.programs import CHECKS
 from diloco_jax.island.exchange.programs import CODEC
 from diloco_jax.island.exchange.programs import DELTA
@@ -241,7 +242,7 @@ class Exchange:
         own.version is None or staged.version.merges > own.version.merges
       )
       if self.is_training and is_later:
-        return RULE
+        return BY_RULE
     if mode == REBASE and not self.is_training:
       return KEEP  # A joining island rebases only onto the value that it has.
     if arithmetic.own_rule is not None:
@@ -249,7 +250,7 @@ class Exchange:
     has_residual = arithmetic.error_decay is not None and own.is_unsure
     if mode == OVERWRITE and has_residual and not staged.included:
       return boundary_lib.RESUME
-    return RULE if self.is_training and mode == arithmetic.adopt else mode
+    return BY_RULE if self.is_training and mode == arithmetic.adopt else mode
 
   def _apply(self, params: PyTree, own: Fragment, staged: Staged) -> PyTree:
     p, operation = own.number, KEEP
@@ -257,7 +258,7 @@ class Exchange:
       operation = (
         OVERWRITE if own.anchor is None else self._operation(own, staged)
       )
-    restarts = self._arithmetic.own_rule and operation != RULE
+    restarts = self._arithmetic.own_rule and operation != BY_RULE
     if restarts and own.anchor is not None:
       restarts = not self._is_same(own.anchor, staged.value)
     if staged.mode == KEEP:

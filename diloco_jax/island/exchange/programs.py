@@ -21,6 +21,7 @@ from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import exchange
 from diloco_jax.algorithm import quantize
 from diloco_jax.protocol.settings import OVERWRITE
+from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 
@@ -36,7 +37,15 @@ CHECKS = (
   'checks'  # It has one array: a sum of squares, and whether all is finite.
 )
 STATE = 'state'  # The paths of both states begin with this.
-MERGE = ANCHOR, NEW, RULE, WIRE, DELTA  # The arguments of `receive`.
+MERGE = (
+  ANCHOR,
+  NEW,
+  WIRE,
+  DELTA,
+)  # What `receive` may read besides the rule's state.
+BY_RULE = (
+  'by_rule'  # The run's own adoption, beside the built-in ones that it names.
+)
 
 
 def group[T](kind: str, arrays: Iterable[T]) -> dict[str, T]:
@@ -117,13 +126,17 @@ class Programs:
     self.trim = jax.jit(self._trim, out_shardings=self._where[RULE])
     # The shardings are given, so that the training step need not compile again.
     self.overwrite = jax.jit(self._overwrite, out_shardings=local)
-    self.receive = jax.jit(
-      self._receive,
-      static_argnums=2,
-      donate_argnums=0,
-      keep_unused=True,
-      out_shardings=(local, self._where[RULE], self._whole),
-    )
+    # By whether it may also donate the state, which is so for an offloaded one's copy.
+    self.receive = {
+      is_copy: jax.jit(
+        self._receive,
+        static_argnums=3,
+        donate_argnums=(0, 1) if is_copy else 0,
+        keep_unused=True,
+        out_shardings=(local, self._where[RULE], self._whole),
+      )
+      for is_copy in (False, True)
+    }
 
   def _shardings(self, *kinds: str) -> PyTree:
     return {x: self._where[x] for x in kinds}
@@ -153,8 +166,12 @@ class Programs:
       where = self._whole if name is None else tensors[name].sharding
       return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
 
-    def encoded(codec: str | A.Codec) -> list[PyTree]:
-      return [spread(*x, self._whole) for x in A.encoded_spec(tensors, codec)]
+    def encoded(codec: str | A.Codec) -> Iterator[PyTree]:
+      """An array of its tensor's shape lies as that does, where its rows do not divide."""
+      for x in values:
+        for shape, dtype in A.encoded_spec({'': x}, codec):
+          is_alike = shape == x.shape and not design.is_simulated
+          yield spread(shape, dtype, x.sharding if is_alike else self._whole)
 
     found = {
       kind: [like_a_tensor(*x) for x in state.items()]
@@ -163,8 +180,8 @@ class Programs:
       ANCHOR: values,
       NEW: values,
       DELTA: values if self._arithmetic.reads_delta else [],
-      WIRE: encoded(upload),
-      BROADCAST: encoded(design.download),
+      WIRE: [*encoded(upload)],
+      BROADCAST: [*encoded(design.download)],
       CHECKS: [jax.ShapeDtypeStruct((2,), np.float32, sharding=self._whole)],
     }
     return {kind: group(kind, x) for kind, x in found.items()}
@@ -242,7 +259,7 @@ class Programs:
     return jax.tree.map(jnp.copy, A.adopt_overwrite(local, tuple(new.values())))
 
   def _receive(
-    self, local: tuple[jax.Array, ...], given: Groups, adopt: str
+    self, local: tuple[jax.Array, ...], kept: Group, given: Groups, adopt: str
   ) -> tuple[tuple[jax.Array, ...], Group, jax.Array]:
     """Applies the rule, or else the built-in adoption that `adopt` names."""
     arithmetic, included = self._arithmetic, None
@@ -251,8 +268,8 @@ class Programs:
       included = exchange.Sent(
         encoded, self._tensors(given[DELTA]), {}, jnp.bool_(True)
       )
-    state = self._rule_state(given[RULE])
-    if adopt != RULE:
+    state = self._rule_state(kept)
+    if adopt != BY_RULE:
       arithmetic = exchange.Arithmetic(adopt, arithmetic.alpha)
     anchor, new = self._tensors(given[ANCHOR]), self._tensors(given[NEW])
     adopted, state, has_worked = arithmetic.receive(
@@ -267,13 +284,17 @@ class Programs:
   def needs(self, adopt: str) -> tuple[str, ...]:
     """Returns the kinds of groups that an adoption reads, besides the new value."""
     arithmetic = self._arithmetic
-    if adopt != RULE:
+    if adopt != BY_RULE:
       arithmetic = exchange.Arithmetic(adopt)
-    if arithmetic.reads_merge:
-      return ANCHOR, RULE, WIRE, DELTA
+    if arithmetic.own_rule or arithmetic.adopt == REBASE:
+      return RULE, WIRE, DELTA, ANCHOR
+    if arithmetic.reads_delta:
+      return RULE, WIRE, DELTA
     return () if arithmetic.adopt == OVERWRITE else (RULE,)
 
-  def lowered(self, *, encodes: bool) -> Iterator[jax.stages.Lowered]:
+  def lowered(
+    self, *, encodes: bool, offloads: bool
+  ) -> Iterator[jax.stages.Lowered]:
     """Yields the programs of a period, in which a broadcast may arrive encoded."""
     shapes, local = self.shapes, self._params
     if shapes[RULE] or shapes[CODEC]:
@@ -284,11 +305,14 @@ class Programs:
     if encodes and A.quantizes(self._design.download):
       yield self.add.lower(shapes[ANCHOR], shapes[NEW])
     yield self.overwrite.lower(local, shapes[NEW])
-    if needed := self.needs(RULE):
+    if needed := self.needs(BY_RULE):
+      receive = self.receive[offloads and bool(shapes[RULE])]
       given = {x: shapes[x] if x in (NEW, *needed) else {} for x in MERGE}
-      yield self.receive.lower(local, given, RULE)
+      yield receive.lower(local, shapes[RULE], given, BY_RULE)
       if given[WIRE]:
-        yield self.receive.lower(local, given | {WIRE: {}, DELTA: {}}, RULE)
+        yield receive.lower(
+          local, shapes[RULE], given | {WIRE: {}, DELTA: {}}, BY_RULE
+        )
 
 
 def _initial_states(arithmetic: exchange.Arithmetic, anchor: PyTree) -> Groups:

@@ -74,7 +74,9 @@ def parts(
   }
   if frozen := sharding.device_bytes(trainer.frozen_shapes):
     found['frozen parameters'] = frozen
-  found[ANCHORS] = sizes.states + rounds * sizes.capture
+  # A checkpoint keeps the states that adoptions replace while it is written.
+  copies = 2 if run.checkpoint.every_s else 1
+  found[ANCHORS] = copies * sizes.states + rounds * sizes.capture
   if not on_cpu or trainer.mesh.size > 1:  # One CPU device shares the host's.
     found[ANCHORS] += sizes.anchors + rounds * sizes.broadcast
   if not on_cpu:

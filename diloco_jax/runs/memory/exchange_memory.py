@@ -19,7 +19,7 @@ class Sizes(NamedTuple):
     message: The largest encoded contribution.
     capture: What else the largest contribution keeps until its merge.
     broadcast: The largest encoded broadcast.
-    adoption: What the largest adoption needs if all of its inputs were offloaded.
+    adoption: What the largest program needs for a moment, if all of its inputs were offloaded.
   """
 
   anchors: int
@@ -40,13 +40,20 @@ def of(
   """Returns the sizes, given the shapes and shardings of the parameters."""
   design = layout.design(run)._replace(is_simulated=is_simulated)
   fragments = (partition.take(params, p) for p in range(len(partition.sizes)))
+  made = [programs.of(design, x) for x in fragments]
   each = [
-    {
-      k: sharding.device_bytes(x)
-      for k, x in programs.of(design, own).shapes.items()
-    }
-    for own in fragments
+    {k: sharding.device_bytes(x) for k, x in own.shapes.items()} for own in made
   ]
+  # Decoding a difference takes two values, and sending writes a second codec state.
+  decoding = programs.NEW, programs.NEW
+  sending = (
+    programs.ANCHOR,
+    programs.RULE,
+    programs.DELTA,
+    programs.CODEC,
+    programs.CODEC,
+  )
+  receiving = {programs.NEW, *made[0].needs(programs.BY_RULE)} - {programs.WIRE}
 
   def sizes(*kinds: str) -> list[int]:
     return [sum(own[x] for x in kinds) for own in each]
@@ -57,15 +64,7 @@ def of(
     max(sizes(programs.WIRE)),
     max(sizes(programs.DELTA, programs.CODEC)),
     max(sizes(programs.BROADCAST)),
-    max(
-      sizes(
-        programs.ANCHOR,
-        programs.NEW,
-        programs.DELTA,
-        programs.RULE,
-        programs.RULE,
-      )
-    ),
+    max(*sizes(*decoding), *sizes(*sending), *sizes(*receiving)),
   )
 
 

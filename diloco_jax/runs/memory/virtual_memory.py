@@ -172,8 +172,10 @@ def first_device(
   if placement.has_exchange:
     found |= _exchange(planned, trainer, sharing)
   else:
-    share = max(planned.partition.sizes) / sum(planned.partition.sizes)
-    found['exchange'] = round(2 * sharing * in_flight(run) * share * params)
+    sizes = exchange_memory.of(run, planned.partition, trainer.carry[0])
+    found['exchange'] = (
+      sharing * in_flight(run) * sizes.message + sizes.adoption
+    )
   if placement.has_syncer:
     found |= _syncer(planned, count, is_resident=placement.has_exchange)
   return {k: x for k, x in found.items() if x}

@@ -255,6 +255,9 @@ class ResidentSyncer(ArraySyncer):
       self._codec_states.get(p, {}),
       store.download,
     )
+    if compress.is_users(store.download):
+      store.check_finite('sync.download', p, _named(theta, received))
+      store.raise_if_not_finite()  # No island may adopt such a value.
     earlier = (*before.earlier, before.anchor.digest)
     return self._publish(p, _named(theta, received), digest, earlier)
 

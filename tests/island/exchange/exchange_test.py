@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm.exchange import Arithmetic
+from diloco_jax.island.exchange import programs
 from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import BLEND
@@ -135,6 +137,18 @@ class WarmUpTest(absltest.TestCase):
     host = {f'layer_{k}': np.full((4, 3), k, np.float32) for k in range(4)}
     fragments = Fragments(A.partition(host, 4))
     self.assertLen(set(fragments.devices.boundary.programs), 1)
+
+
+class ShardingTest(absltest.TestCase):
+  def test_a_message_whose_rows_do_not_divide_stays_sharded(self):
+    mesh = jax.sharding.AbstractMesh((4,), ('fsdp',))
+    where = jax.NamedSharding(mesh, jax.P(None, 'fsdp'))
+    params = {'w': jax.ShapeDtypeStruct((6, 1024), np.float32, sharding=where)}
+    made = programs.of(programs.Design(Arithmetic(REBASE), 'bf16'), params)
+    for kind in programs.WIRE, programs.BROADCAST:
+      self.assertEqual(
+        [x.sharding for x in made.shapes[kind].values()], [where]
+      )
 
 
 class CaptureTest(parameterized.TestCase):

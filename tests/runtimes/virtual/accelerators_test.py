@@ -8,6 +8,8 @@ import jax.numpy as jnp
 import pytest
 
 from diloco_jax import main
+from diloco_jax.algorithm.exchange import Arithmetic
+from diloco_jax.island.exchange import programs
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.syncer import device_merge
@@ -25,14 +27,25 @@ def _traced(codec, sharding=None):
     )
 
   tensors = placed([jnp.zeros((2, 256, 384)), jnp.zeros(384)])
-  encode = exchange._encode.trace(tensors, tensors, tensors, codec, 0.9, None)
-  encoded = placed(encode.out_info[0])
+  design = programs.Design(Arithmetic('rebase', 0.0, codec, 0.9), codec)
+  where = sharding or jax.sharding.make_single_device_sharding(jax.devices()[0])
+  local = tuple(x.update(sharding=where) for x in tensors)
+  own = programs.of(
+    design._replace(is_simulated=True), dict(zip('ab', local, strict=True))
+  )
+  shapes = own.shapes
   groups = device_merge._Group((0,), True), device_merge._Group((1,))
-  factors = placed(jnp.zeros((2, 8)))
-  yield encode
+  encoded, factors = (
+    own.encoded(shapes['wire'], codec),
+    placed(jnp.zeros((2, 8))),
+  )
+  yield own.send.trace(
+    local, {x: shapes[x] for x in ('anchor', 'rule', 'codec')}
+  )
   yield device_merge._combine.trace([encoded] * 8, factors, groups)
-  yield exchange._received.trace(tensors, tensors, codec)
-  yield exchange._shift.trace(tensors, tensors, encoded, ())
+  yield exchange._received.trace(tensors, tensors, {}, codec)
+  merge = {x: shapes[x] for x in programs.MERGE}
+  yield own.receive[True].trace(local, shapes['rule'], merge, programs.BY_RULE)
 
 
 @pytest.mark.parametrize('codec', ['bf16', 'int4', 'fp4_e3m0'])

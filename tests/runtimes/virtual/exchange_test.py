@@ -27,6 +27,7 @@ from diloco_jax.simulation import replay
 from diloco_jax.syncer import device_merge
 from diloco_jax.training.train_step import TrainStep
 from tests import releases
+from tests.own_methods import parts
 from tests.runtimes.virtual import trial
 
 pytestmark = pytest.mark.integration
@@ -168,6 +169,29 @@ def test_merges_equal_the_reference_also_in_several_stacks(rule, rows):
     np.testing.assert_allclose(
       found[name], x, rtol=1e-5, atol=1e-6, err_msg=name
     )
+
+
+class CallsPython:
+  def encode(self, x):
+    return (x,)
+
+  def decode(self, arrays, shape):
+    return jax.pure_callback(
+      np.array, jax.ShapeDtypeStruct(shape, 'f'), *arrays
+    )
+
+
+class FailsLater(parts.Halving):
+  def encode(self, x, count, key):
+    return (jnp.where(count > 2, jnp.nan, x),), count + 1
+
+
+def test_own_codecs_may_call_python_and_never_broadcast_nan():
+  config = trial.config(steps=40)
+  found = trial.run(config, upload=CallsPython())
+  assert trial.distance(found.params, trial.run(config).params) < 1e-5
+  with pytest.raises(Exception, match=r'sync\.download: got NaN'):
+    trial.run(config, download=FailsLater())
 
 
 def largest_read(method):
