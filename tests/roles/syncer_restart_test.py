@@ -27,7 +27,7 @@ def wait_until(condition):
 @pytest.mark.slow
 def test_a_restart_moves_about_one_model(tmp_path, monkeypatch):
   whole = []  # The bytes of each float32 payload, in either direction.
-  stage, anchor = Exchange.start_stage, Exchange.anchor
+  stage, anchor = Exchange.stage, Exchange.anchor
 
   def counted(payload):
     if payload.kind == 'f32':
@@ -35,7 +35,7 @@ def test_a_restart_moves_about_one_model(tmp_path, monkeypatch):
     return payload
 
   monkeypatch.setattr(
-    Exchange, 'start_stage', lambda *x: stage(*x[:-1], counted(x[-1]))
+    Exchange, 'stage', lambda *x: stage(*x[:-1], counted(x[-1]))
   )
   monkeypatch.setattr(Exchange, 'anchor', lambda *x: counted(anchor(*x)))
   with socket.create_server(('127.0.0.1', 0)) as probe:
