@@ -504,6 +504,8 @@ def test_an_extension_belongs_to_the_corrected_data(runtime, tmp_path):
   complete(Labelled((1, 13)), tmp_path, runtime)
   for _ in range(2):
     complete(Labelled(), tmp_path, runtime, steps=24)
+  with pytest.raises(UserError, match='differs in the data'):
+    complete(Labelled((1, 20)), tmp_path, runtime, steps=24)
 
 
 def test_an_extension_with_the_same_code_names_no_change(tmp_path, capsys):
