@@ -13,3 +13,9 @@ def of(function: Callable[..., object]) -> inspect.Signature:
 
   lenient = annotationlib.Format.FORWARDREF
   return inspect.signature(function, annotation_format=lenient)
+
+
+def takes(function: Callable[..., object], name: str) -> bool:
+  """Returns whether a function has a parameter of this name, or `**kwargs`."""
+  parameters = of(function).parameters.values()
+  return any(x.name == name or x.kind == x.VAR_KEYWORD for x in parameters)

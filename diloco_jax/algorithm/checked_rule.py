@@ -4,9 +4,11 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+from jax.typing import ArrayLike
 
 from diloco_jax import signatures
 from diloco_jax.algorithm import island_rules
+from diloco_jax.algorithm import keywords
 from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.island_rules import IslandRule
 from diloco_jax.algorithm.island_rules import Merged
@@ -21,7 +23,9 @@ _PARAMETERS = {
 
 def _check_signature(name: str, function: Callable[..., PyTree]) -> None:
   try:
-    signatures.of(function).bind(*_PARAMETERS[name])
+    signature = signatures.of(function)
+    asked = {'island', 'islands'} & signature.parameters.keys()
+    signature.bind(*_PARAMETERS[name], **dict.fromkeys(asked))
   except TypeError as e:
     wanted = ', '.join(_PARAMETERS[name])
     raise ValueError(
@@ -74,7 +78,9 @@ class CheckedRule:
   than it must.
   """
 
-  def __init__(self, rule: IslandRule, adopt: str, alpha: float) -> None:
+  def __init__(
+    self, rule: IslandRule, adopt: str, alpha: float, islands: int = 1
+  ) -> None:
     """Raises ValueError if a function is missing or has the wrong signature."""
     if not isinstance(rule, IslandRule):
       raise ValueError(
@@ -92,23 +98,34 @@ class CheckedRule:
       'blend': island_rules.blend(alpha),
       'rebase': island_rules.rebase(),
     }
+    self._islands = islands
     self._init = rule.init or (lambda params: ())
     self._send = rule.send or (lambda delta, state: delta)
     self._receive = rule.receive or built_in[adopt].receive
 
-  def init(self, params: Tensors) -> PyTree:
-    return _as_arrays(self._init(dict(params)))
-
-  def send(self, delta: Tensors, state: PyTree) -> Tensors:
+  def _call(
+    self, function: Callable[..., PyTree], island: ArrayLike, *args: PyTree
+  ) -> PyTree:
     # A rule gets containers of its own, which it may change.
-    message = self._send(*jax.tree.map(lambda x: x, (delta, state)))
+    own = jax.tree.map(lambda x: x, args)
+    return keywords.call(
+      function, *own, **keywords.place(island, self._islands)
+    )
+
+  def init(self, params: Tensors, island: ArrayLike = 0) -> PyTree:
+    return _as_arrays(self._call(self._init, island, dict(params)))
+
+  def send(
+    self, delta: Tensors, state: PyTree, island: ArrayLike = 0
+  ) -> Tensors:
+    message = self._call(self._send, island, delta, state)
     return dict(_like('its message', message, delta))
 
   def receive(
-    self, local: Tensors, merge: Merged, state: PyTree
+    self, local: Tensors, merge: Merged, state: PyTree, island: ArrayLike = 0
   ) -> tuple[Tensors, PyTree]:
     assert self._receive is not None
-    result = self._receive(*jax.tree.map(lambda x: x, (local, merge, state)))
+    result = self._call(self._receive, island, local, merge, state)
     if not isinstance(result, tuple) or len(result) != 2:
       raise ValueError("the island rule's `receive` must return (local, state)")
     return _like('local', result[0], local), _like(
@@ -116,18 +133,18 @@ class CheckedRule:
     )
 
   def receive_finite(
-    self, local: Tensors, merge: Merged, state: PyTree
+    self, local: Tensors, merge: Merged, state: PyTree, island: ArrayLike = 0
   ) -> tuple[Tensors, PyTree, jax.Array]:
     """Like `receive`, and returns whether it has worked.
 
     After a NaN, the island takes the global value and a new state, as at a join.
     """
-    local, state = self.receive(local, merge, state)
+    local, state = self.receive(local, merge, state, island)
     has_worked = are_finite(local) & ~_has_nan(state)
     local, state = jax.tree.map(
       lambda x, y: jnp.where(has_worked, x, y),
       (local, state),
-      (merge.new, self.init(merge.new)),
+      (merge.new, self.init(merge.new, island)),
     )
     return local, state, has_worked
 

@@ -8,9 +8,12 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
+from jax.typing import ArrayLike
 import ml_dtypes
 import numpy as np
 
+from diloco_jax import signatures
+from diloco_jax.algorithm import keywords
 from diloco_jax.algorithm import quantize
 from diloco_jax.algorithm import sparsify
 from diloco_jax.pytrees import PyTree
@@ -29,18 +32,72 @@ class Codec(NamedTuple):
   name: str = ''  # On the wire, for a codec that is not in CODECS.
 
 
-@dataclasses.dataclass(frozen=True)
-class _StatefulEncoder:
-  """The `encode` of a codec with state."""
+class _OwnCodec:
+  """Adapts a user's codec. Calling it encodes a tensor as island 0 does at first.
 
-  first: Callable[[jax.Array], tuple[jax.Array, ...]]
-  # From a tensor and the state's leaves, or None at the start, to the arrays and
-  # the next leaves.
-  advance: Callable[..., tuple[tuple[jax.Array, ...], list[jax.Array]]]
-  init: Callable[[tuple[int, ...]], PyTree]
+  If the decoder takes `island`, the sender's index travels as a last array.
+  """
+
+  def __init__(self, codec: PyTree, islands: int) -> None:
+    self.codec, self._islands = codec, islands
+    self.has_state = bool(getattr(codec, 'init', None))
+    self._sends_island = signatures.takes(codec.decode, 'island')
+    self._reads_island = self._sends_island or any(
+      signatures.takes(getattr(codec, x), 'island')
+      for x in ('encode', 'init')[: 1 + self.has_state]
+    )
+    # Compiled everywhere, so that the syncer and islands decode the same bits.
+    self._encode = jax.jit(self._advance)
+    self.decode = jax.jit(self._decode, static_argnums=1)
 
   def __call__(self, x: jax.Array) -> tuple[jax.Array, ...]:
-    return self.first(x)
+    return self.advance(x, None, 0)[0]
+
+  def _call(self, name: str, island: ArrayLike | None, *args: PyTree) -> PyTree:
+    place = keywords.place(0 if island is None else island, self._islands)
+    return keywords.call(getattr(self.codec, name), *args, **place)
+
+  def init(self, shape: tuple[int, ...], island: ArrayLike | None) -> PyTree:
+    return self._call('init', island, shape) if self.has_state else ()
+
+  def advance(
+    self, x: jax.Array, leaves: Sequence[jax.Array] | None, island: ArrayLike
+  ) -> tuple[tuple[jax.Array, ...], list[jax.Array]]:
+    """Returns the arrays and the state's next leaves. At the start, it has None."""
+    own = jnp.asarray(island, jnp.int32) if self._reads_island else None
+    arrays, after = self._encode(x, leaves, own)
+    return arrays, after
+
+  def _advance(
+    self,
+    x: jax.Array,
+    leaves: Sequence[jax.Array] | None,
+    island: jax.Array | None,
+  ) -> PyTree:
+    first, structure = jax.tree.flatten(self.init(x.shape, island))
+    state = jax.tree.unflatten(structure, first if leaves is None else leaves)
+    if self.has_state:
+      # A key from the values differs between tensors, rounds and islands, and is
+      # the same when a run is repeated.
+      key = jax.random.key(jnp.sum(jax.lax.bitcast_convert_type(x, jnp.uint32)))
+      arrays, state = self._call('encode', island, x, state, key)
+    else:
+      arrays = self._call('encode', island, x)
+    if not isinstance(arrays, tuple | list):
+      raise TypeError('`encode` must return a tuple of arrays')
+    after = [jnp.asarray(y) for y in jax.tree.leaves(state)]
+    if [(y.shape, y.dtype) for y in after] != [
+      (jnp.shape(y), jnp.result_type(y)) for y in first
+    ]:
+      raise TypeError('`encode` must keep the shapes and dtypes of the state')
+    return (*arrays, island) if self._sends_island else arrays, after
+
+  def _decode(
+    self, arrays: Sequence[jax.Array], shape: tuple[int, ...]
+  ) -> PyTree:
+    if self._sends_island:
+      return self._call('decode', arrays[-1], arrays[:-1], shape)
+    return self._call('decode', None, arrays, shape)
 
 
 def _cast(dtype: Any) -> Codec:
@@ -110,7 +167,8 @@ class TensorCodec(Protocol):
   """A user's codec. Its methods are traced by `jax.jit`.
 
   A codec that needs state or a random key also has `init(shape) -> state`, and
-  its `encode(x, state, key)` returns the arrays and the next state.
+  its `encode(x, state, key)` returns the arrays and the next state. Each method
+  also gets the keyword arguments `island` and `islands` if it accepts them.
   """
 
   def encode(self, x: jax.Array, /) -> tuple[jax.Array, ...]:
@@ -122,45 +180,23 @@ class TensorCodec(Protocol):
     """Returns the f32 tensor of this shape that the arrays stand for."""
 
 
-def _advance(
-  codec: PyTree, x: jax.Array, leaves: Sequence[jax.Array] | None
-) -> tuple[tuple[jax.Array, ...], list[jax.Array]]:
-  """Calls a user's codec that has `init`."""
-  first, structure = jax.tree.flatten(codec.init(x.shape))
-  state = jax.tree.unflatten(structure, first if leaves is None else leaves)
-  # A key from the values differs between tensors, rounds and islands, and is
-  # the same when a run is repeated.
-  checksum = jnp.sum(jax.lax.bitcast_convert_type(x, jnp.uint32))
-  arrays, state = codec.encode(x, state, jax.random.key(checksum))
-  after = [jnp.asarray(y) for y in jax.tree.leaves(state)]
-  if [(y.shape, y.dtype) for y in after] != [
-    (jnp.shape(y), jnp.result_type(y)) for y in first
-  ]:
-    raise TypeError('`encode` must keep the shapes and dtypes of the state')
-  return arrays, after
-
-
-def custom_codec(name: str, codec: TensorCodec) -> Codec:
+def custom_codec(name: str, codec: TensorCodec, islands: int = 1) -> Codec:
   """Adapts a user's codec, which is only ever applied to differences."""
-  # Compiled everywhere, so that the syncer and islands decode the same bits.
-  advance = jax.jit(functools.partial(_advance, codec))
-  init = getattr(codec, 'init', None)
-  encoder = jax.jit(lambda x: advance(x, None)[0] if init else codec.encode(x))
-  decoder = jax.jit(
-    lambda arrays, shape: codec.decode(arrays, shape), static_argnums=1
-  )
+  own = _OwnCodec(codec, islands)
 
   @functools.cache
   def spec(shape: tuple[int, ...]) -> tuple[Spec, ...]:
-    arrays = encoder.eval_shape(jax.ShapeDtypeStruct(shape, np.float32))
-    if not isinstance(arrays, tuple | list):
-      raise TypeError('`encode` must return a tuple of arrays')
+    arrays = jax.eval_shape(own, jax.ShapeDtypeStruct(shape, np.float32))
     return tuple((x.shape, np.dtype(x.dtype)) for x in arrays)
 
-  made = Codec(encoder, decoder, spec, quantizes=True, name=name)
-  if init:
-    return made._replace(encode=_StatefulEncoder(encoder, advance, init))
-  return made
+  return Codec(own, own.decode, spec, quantizes=True, name=name)
+
+
+def for_islands(codec: str | Codec, islands: int) -> str | Codec:
+  """Returns a codec whose user's methods get this value of `islands`."""
+  if isinstance(codec, Codec) and isinstance(codec.encode, _OwnCodec):
+    return custom_codec(codec.name, codec.encode.codec, islands)
+  return codec
 
 
 def as_codec(
@@ -248,27 +284,33 @@ def encode(tree: Mapping[str, Any], codec: str | Codec) -> Encoded:
 
 
 def has_state(codec: str | Codec) -> bool:
-  return isinstance(_codec(codec).encode, _StatefulEncoder)
+  encoder = _codec(codec).encode
+  return isinstance(encoder, _OwnCodec) and encoder.has_state
 
 
-def initial_state(tree: Specs, codec: str | Codec) -> dict[str, jax.Array]:
+def initial_state(
+  tree: Specs, codec: str | Codec, island: ArrayLike = 0
+) -> dict[str, jax.Array]:
   """Returns the arrays for which an empty state of `encode_with_state` stands."""
   encoder = _codec(codec).encode
-  if not isinstance(encoder, _StatefulEncoder):
+  if not isinstance(encoder, _OwnCodec):
     return {}
   return {
     f'{k}/{name}': jnp.asarray(leaf, jnp.result_type(leaf))
     for name, x in tree.items()
-    for k, leaf in enumerate(jax.tree.leaves(encoder.init(x.shape)))
+    for k, leaf in enumerate(jax.tree.leaves(encoder.init(x.shape, island)))
   }
 
 
 def encode_with_state(
-  tree: Mapping[str, PyTree], codec: str | Codec, state: Mapping[str, PyTree]
+  tree: Mapping[str, PyTree],
+  codec: str | Codec,
+  state: Mapping[str, PyTree],
+  island: ArrayLike = 0,
 ) -> tuple[Encoded, dict[str, jax.Array]]:
   """Like `encode`, with the codec's state, which is empty at the start."""
   encoder = _codec(codec).encode
-  if not isinstance(encoder, _StatefulEncoder):
+  if not isinstance(encoder, _OwnCodec):
     return encode(tree, codec), {}
   names = tuple(sorted(tree))
   arrays: list[jax.Array] = []
@@ -277,7 +319,7 @@ def encode_with_state(
     leaves: list[PyTree] = []
     while (key := f'{len(leaves)}/{name}') in state:
       leaves.append(state[key])
-    own, leaves = encoder.advance(tree[name], leaves or None)
+    own, leaves = encoder.advance(tree[name], leaves or None, island)
     arrays.extend(own)
     after |= {f'{k}/{name}': x for k, x in enumerate(leaves)}
   shapes = tuple(tuple(tree[name].shape) for name in names)
@@ -317,11 +359,12 @@ def rounded_with_state(
   tree: Mapping[str, jax.Array],
   codec: str | Codec,
   state: Mapping[str, jax.Array],
+  island: ArrayLike = 0,
 ) -> tuple[dict[str, jax.Array], dict[str, jax.Array]]:
   """Like `rounded`, and returns the codec's next state."""
-  if not has_state(codec):
+  if not is_users(codec):
     return rounded(tree, codec), {}
-  encoded, after = encode_with_state(tree, codec, state)
+  encoded, after = encode_with_state(tree, codec, state, island)
   return decode(jax.lax.optimization_barrier(encoded)), after
 
 

@@ -10,12 +10,14 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import ArrayLike
 import optax
 
 from diloco_jax.algorithm import checked_rule
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_rules
+from diloco_jax.algorithm import uploads
 from diloco_jax.algorithm.adopt import adopt_overwrite
 from diloco_jax.algorithm.checked_rule import CheckedRule
 from diloco_jax.algorithm.island_axis import Tensors
@@ -56,6 +58,8 @@ class Arithmetic:
     upload: The codec of the messages.
     error_decay: The decay of built-in error feedback, or None without that.
     own_rule: The user's rule, if any.
+    islands: The number of islands at the start of the run.
+    selection: What the island uploads. It takes the global value of the rest.
   """
 
   adopt: str
@@ -63,25 +67,32 @@ class Arithmetic:
   upload: str | compress.Codec = 'f32'
   error_decay: float | None = None
   own_rule: IslandRule | None = None
+  islands: int = 1
+  selection: uploads.Selection = uploads.EVERYTHING
 
   @functools.cached_property
   def rule(self) -> CheckedRule:
     rule = self.own_rule or IslandRule()
     if self.error_decay is not None:
       rule = island_rules.error_feedback(self.error_decay, self.adopt)
-    return CheckedRule(rule, self.adopt, self.alpha)
+    return CheckedRule(rule, self.adopt, self.alpha, self.islands)
 
   @property
   def reads_delta(self) -> bool:
     return self.own_rule is not None or self.error_decay is not None
 
   def send(
-    self, anchor: Tensors, local: Tensors, state: PyTree, codec_state: Tensors
+    self,
+    anchor: Tensors,
+    local: Tensors,
+    state: PyTree,
+    codec_state: Tensors,
+    island: ArrayLike = 0,
   ) -> Sent:
-    delta = pseudo_gradient(anchor, local)
-    message = self.rule.send(delta, state)
+    delta = uploads.masked(self.selection.masks, pseudo_gradient(anchor, local))
+    message = self.selection.packed(self.rule.send(delta, state, island))
     encoded, after = compress.encode_with_state(
-      message, self.upload, codec_state
+      message, self.upload, codec_state, island
     )
     is_finite = checked_rule.are_finite(message)
     return Sent(encoded, delta if self.reads_delta else {}, after, is_finite)
@@ -93,6 +104,7 @@ class Arithmetic:
     new: Tensors,
     state: PyTree,
     included: Sent | None,
+    island: ArrayLike = 0,
   ) -> tuple[Tensors, PyTree, jax.Array | None]:
     """Adopts the global value `new`, which may include a contribution.
 
@@ -103,13 +115,16 @@ class Arithmetic:
     zeros = optax.tree.zeros_like(new)
     merge = Merged(anchor, new, jnp.bool_(False), zeros, zeros)
     if included is not None:
-      sent = compress.decode(included.encoded)
+      sent = self.selection.unpacked(compress.decode(included.encoded))
       merge = Merged(anchor, new, jnp.bool_(True), included.delta, sent)
     wide, has_worked = island_axis.widened(local), None
     if self.own_rule is None:
       wide, state = self.rule.receive(wide, merge, state)
     else:
-      wide, state, has_worked = self.rule.receive_finite(wide, merge, state)
+      wide, state, has_worked = self.rule.receive_finite(
+        wide, merge, state, island
+      )
+    wide = uploads.masked(self.selection.masks, wide, new)
     return adopt_overwrite(local, wide), state, has_worked
 
 

@@ -16,6 +16,7 @@ from diloco_jax.algorithm import fragments
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
 from diloco_jax.algorithm import pseudogradient
+from diloco_jax.algorithm import uploads
 from diloco_jax.pytrees import PyTree
 
 Tensors = dict[str, jax.Array]
@@ -198,17 +199,24 @@ def _radial_directional(deltas: PyTree, weights: jax.Array) -> PyTree:
 
 
 def merge(
-  rule: str, deltas: Tensors, weights: jax.Array, layout: fragments.Partition
+  rule: str,
+  deltas: Tensors,
+  weights: jax.Array,
+  layout: fragments.Partition,
+  masks: uploads.Masks,
 ) -> Tensors:
   """Combines pseudo-gradients by one of the rules of `outer.merge`."""
   weights = weights / jnp.sum(weights)
-  is_rda = rule in (outer.RDA, outer.RDA_WHOLE)
+  complete = {k: x for k, x in deltas.items() if k not in masks}
   radial = {
-    k: x for k, x in deltas.items() if is_rda and not layout.is_embedding[k]
+    k: x for k, x in complete.items() if outer.is_radial(rule, layout, k)
   }
   merged: Tensors = pseudogradient.stacked_sum(
-    {k: x for k, x in deltas.items() if k not in radial}, weights
+    {k: x for k, x in complete.items() if k not in radial}, weights
   )
+  for name, mask in masks.items():
+    is_radial = outer.is_radial(rule, layout, name)
+    merged[name] = uploads.over_senders(deltas[name], weights, mask, is_radial)
   rda = functools.partial(_radial_directional, weights=weights)
   if rule == outer.ISOTROPIC:
     return {

@@ -1,15 +1,23 @@
 """Gives each island's optimizer random numbers of its own."""
 
+from collections.abc import Iterator
+
 import jax
+from jax.extend import core
 import jax.numpy as jnp
 from jax.typing import ArrayLike
+import numpy as np
 import optax
 
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import keywords
 from diloco_jax.pytrees import PyTree
 
 # Folding in a small number would give one of the keys that `jax.random.split` returns.
 _ISLANDS, _STEPS = 1 << 30, 1 << 31
+_MARK = 1009  # An axis of this length shows which values were mapped.
+SHARED_NOISE = 'random numbers from a key that all islands share, so its noise does not average out'
+OWN_NOISE = 'keep a jax.random.key in its state, or fold `island` into its key'
 
 
 def is_key(leaf: PyTree) -> bool:
@@ -18,18 +26,55 @@ def is_key(leaf: PyTree) -> bool:
   return dtype is not None and jnp.issubdtype(dtype, jax.dtypes.prng_key)
 
 
-def are_shared(
-  tx: optax.GradientTransformationExtraArgs, params: PyTree
+def has_collectives(
+  tx: optax.GradientTransformationExtraArgs, params: PyTree, islands: int
 ) -> bool:
   """Returns whether an optimizer uses the island axis, and so may need equal keys."""
-  state = jax.eval_shape(tx.init, params)
-  for extra in ({}, {'value': 0.0, 'rate': 0.0, 'index': 0, 'progress': 0.0}):
-    try:
-      jax.eval_shape(tx.update, params, state, params, **extra)
-    except Exception as error:  # A step reports any other error.
-      if island_axis.is_unbound(error):
-        return True
+
+  def step(params: PyTree) -> PyTree:
+    known = keywords.of_a_step() | {'rate': 0.0, 'islands': islands}
+    return tx.update(params, tx.init(params), params, **known)
+
+  try:
+    jax.eval_shape(step, params)
+  except Exception as error:  # A step reports any other error.
+    return island_axis.is_unbound(error)
   return False
+
+
+def _draws(jaxpr: core.Jaxpr) -> Iterator[tuple[int, ...]]:
+  """Yields the shape of the keys of each random draw."""
+  for equation in jaxpr.eqns:
+    if equation.primitive.name == 'random_bits':
+      yield getattr(equation.invars[0].aval, 'shape', ())
+  for inner in core.subjaxprs(jaxpr):
+    yield from _draws(inner)
+
+
+def draws_shared_noise(
+  tx: optax.GradientTransformationExtraArgs, params: PyTree, islands: int
+) -> bool:
+  """Returns whether `update` draws random numbers that all islands share.
+
+  Under `jax.vmap`, a key has the mapped axis exactly if it depends on something that
+  differs between islands: a typed key of the state, `island`, or the data.
+  """
+
+  def step(own: PyTree, value: jax.Array, island: jax.Array) -> PyTree:
+    first = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), params)
+    known = keywords.of_a_step() | {'value': value, 'island': island}
+    state = folded(tx.init(first), island)
+    return tx.update(own, state, own, **known, islands=islands)
+
+  stacks = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct((_MARK, *x.shape), x.dtype),
+    (params, np.float32(0), np.int32(0)),
+  )
+  try:
+    traced = jax.make_jaxpr(jax.vmap(step, axis_name=island_axis.NAME))(*stacks)
+  except Exception:  # A step reports what is wrong with the user's code.
+    return False
+  return any(_MARK not in shape for shape in _draws(traced.jaxpr))
 
 
 def folded(state: PyTree, island: ArrayLike = 0, step: int = 0) -> PyTree:

@@ -7,6 +7,8 @@ fragment of one island, as a dictionary from paths to float32 arrays:
   send(delta, state) -> message
   receive(local, merge, state) -> (local, state)
 
+Each also gets the keyword arguments `island` and `islands` if it accepts them.
+
 Only `receive` changes the state, so a contribution that is late or rejected
 changes nothing. The rules here define the settings `sync.adopt` and
 `sync.error_feedback`, on every runtime.
@@ -64,11 +66,9 @@ class IslandRule(NamedTuple):
     -1.0
   """
 
-  init: Callable[[_Tensors], PyTree] | None = None
-  send: Callable[[_Tensors, PyTree], _Tensors] | None = None
-  receive: (
-    Callable[[_Tensors, Merged, PyTree], tuple[_Tensors, PyTree]] | None
-  ) = None
+  init: Callable[..., PyTree] | None = None
+  send: Callable[..., _Tensors] | None = None
+  receive: Callable[..., tuple[_Tensors, PyTree]] | None = None
 
 
 def overwrite() -> IslandRule:

@@ -15,13 +15,18 @@ import optax
 from diloco_jax.algorithm import checked_rule
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import island_axis
+from diloco_jax.algorithm import uploads
 from diloco_jax.algorithm.checked_rule import CheckedRule
 from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.island_rules import Merged
 from diloco_jax.pytrees import PyTree
 
 # All islands share the global values of a merge.
-_AXES: PyTree = (0, Merged._make((None, None, 0, 0, 0)), 0)
+_AXES: PyTree = (0, Merged._make((None, None, 0, 0, 0)), 0, 0)
+
+
+def _indices(tensors: Tensors) -> jax.Array:
+  return jnp.arange(island_axis.size(tensors))
 
 
 class Sent(NamedTuple):
@@ -53,11 +58,13 @@ class BuiltIn:
     del theta
     return local if self.is_rebase and self.has_overlap else {}
 
-  def send(self, delta: Tensors, kept: PyTree) -> Sent:
+  def send(self, delta: Tensors, kept: PyTree, masks: uploads.Masks) -> Sent:
+    def rounded(x: Tensors, island: jax.Array) -> Tensors:
+      return compress.rounded_with_state(x, self.upload, {}, island)[0]
+
     del kept
-    return Sent(
-      delta, jax.vmap(lambda x: compress.rounded(x, self.upload))(delta), {}
-    )
+    decoded = jax.vmap(rounded)(delta, _indices(delta))
+    return Sent(delta, uploads.masked(masks, decoded), {})
 
   def wait(self, merge: Merged, sent: Sent, kept: PyTree) -> PyTree:
     del sent, kept
@@ -65,7 +72,9 @@ class BuiltIn:
       return {}
     # Rebasing adds the same shift to any local value.
     zeros = optax.tree.zeros_like(merge.sent)
-    return jax.vmap(self.rule.receive, _AXES)(zeros, merge, ())[0]
+    return jax.vmap(self.rule.receive, _AXES)(
+      zeros, merge, (), _indices(zeros)
+    )[0]
 
   def receive(
     self, theta: Tensors, local: Tensors, kept: PyTree
@@ -107,8 +116,10 @@ class General:
     jax.eval_shape(self.rule.rehearse, theta, theta, theta)
     count = island_axis.size(local)
     kept = RuleState(
-      rule=jax.vmap(self.rule.init)(local),
-      codec=jax.vmap(lambda x: compress.initial_state(x, self.upload))(local),
+      rule=jax.vmap(self.rule.init)(local, _indices(local)),
+      codec=jax.vmap(lambda x, k: compress.initial_state(x, self.upload, k))(
+        local, _indices(local)
+      ),
       failures=jnp.zeros(count, jnp.int32),
       anchor=theta,
       own=(jnp.zeros(count, bool), local, local),
@@ -118,17 +129,28 @@ class General:
   def _between_steps(self, kept: RuleState) -> RuleState:
     return kept if self.has_overlap else kept._replace(anchor={}, own=())
 
-  def send(self, delta: Tensors, kept: PyTree) -> Sent:
-    def of_one(delta: Tensors, state: PyTree, codec: Tensors) -> Sent:
-      message = self.rule.send(delta, state)
-      decoded, codec = compress.rounded_with_state(message, self.upload, codec)
+  def send(self, delta: Tensors, kept: PyTree, masks: uploads.Masks) -> Sent:
+    def of_one(
+      delta: Tensors,
+      state: PyTree,
+      codec: Tensors,
+      own: uploads.Masks,
+      island: jax.Array,
+    ) -> Sent:
+      message = uploads.masked(own, self.rule.send(delta, state, island))
+      decoded, codec = compress.rounded_with_state(
+        message, self.upload, codec, island
+      )
+      decoded = uploads.masked(own, decoded)
       # A codec may hide a NaN, and it may cause one.
       is_finite = checked_rule.are_finite(message) & checked_rule.are_finite(
         decoded
       )
       return Sent(delta, decoded, codec, is_finite)
 
-    return jax.vmap(of_one)(delta, kept.rule, kept.codec)
+    return jax.vmap(of_one)(
+      delta, kept.rule, kept.codec, masks, _indices(delta)
+    )
 
   def wait(self, merge: Merged, sent: Sent, kept: PyTree) -> PyTree:
     return kept._replace(
@@ -142,6 +164,6 @@ class General:
   ) -> tuple[Tensors, PyTree]:
     merge = Merged(kept.anchor, theta, *kept.own)
     receive = jax.vmap(self.rule.receive_finite, _AXES)
-    local, state, has_worked = receive(local, merge, kept.rule)
+    local, state, has_worked = receive(local, merge, kept.rule, _indices(local))
     kept = kept._replace(rule=state, failures=kept.failures + ~has_worked)
     return local, self._between_steps(kept)

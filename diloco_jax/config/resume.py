@@ -35,6 +35,7 @@ BOOKKEEPING = (
   'checkpoint.branch_point',
   'lora.tokens',
   'inner.lr_reason',
+  'first_islands',
 )
 # At 0, the optimizer has another state, which a checkpoint would not fit.
 _SWITCHES = ('inner.clip', 'outer.momentum')
@@ -86,6 +87,8 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   if not run.method and defaults.keys() >= {'inner.lr', 'inner.muon_lr'}:
     defaults['inner.lr_reason'] = there.inner.lr_reason
   flat = schema.to_flat(run) | defaults | _data_shards(run, there)
+  is_resized = run.islands != there.islands
+  flat['first_islands'] = there.first_islands or there.islands * is_resized
   flat['checkpoint.first_hash'] = there.checkpoint.first_hash
   flat['checkpoint.frozen_digest'] = there.checkpoint.frozen_digest
   flat['checkpoint.base_model'] = there.checkpoint.base_model
@@ -93,7 +96,7 @@ def continued(run: RunConfig, there: RunConfig) -> RunConfig:
   if run.lora.tokens == 'auto':
     flat['lora.tokens'] = there.lora.tokens
   run = serialization.build(schema.unflatten(flat), run.given)
-  is_changed = run.islands != there.islands or schema.differing_keys(run, there)
+  is_changed = is_resized or schema.differing_keys(run, there)
   if there.checkpoint.first_hash or not is_changed:
     return run
   flat['checkpoint.first_hash'] = schema.config_hash(there)

@@ -134,7 +134,7 @@ class Follower:
         self._kept.pop(ticket)
       match order['do']:
         case group.WARM_UP:
-          self._boundary.warm_up(self.params)
+          self._boundary.warm_up(self.params, order['island'])
         case group.PLACE:
           self.params = self._put(
             _like(self.params, self._kept.pop(order['given']))
@@ -184,7 +184,7 @@ class Follower:
   def _exchange(self, order: group.Message) -> None:
     given = {kind: self._kept.get(x) for kind, x in order['given'].items()}
     self.params, results = self._boundary.run(
-      self.params, order['fragment'], order['operation'], given
+      self.params, order['fragment'], order['operation'], given, order['island']
     )
     for kind, arrays in results.items():
       self._kept.put(f'{order["number"]}/{kind}', arrays)

@@ -636,6 +636,7 @@ class Island:
 
   def _on_begin(self, start: m.Start) -> None:
     self.start = start
+    self._fragments.assign(start.island)
     self._fragments.is_training = True
     self.run_progress, self._first_step = start.progress, self._step
     self._begun.set()

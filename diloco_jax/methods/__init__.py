@@ -22,6 +22,7 @@ from diloco_jax.methods import parallel_elastic
 from diloco_jax.methods import qsr
 from diloco_jax.methods import scaffold
 from diloco_jax.methods import sparseloco
+from diloco_jax.methods import spes
 from diloco_jax.methods import splus
 from diloco_jax.methods.common import Factory
 from diloco_jax.methods.common import Method
@@ -51,6 +52,7 @@ SYNCHRONOUS: dict[str, common.Factory] = {
   'scaffold': scaffold.make,
   'qsr': qsr.make,
   'splus': splus.make,
+  'spes': spes.make,
 }
 ASYNCHRONOUS: dict[str, common.Factory] = {
   'fedasync': fedasync.make,

@@ -1,12 +1,12 @@
 """The quadratic synchronization rule: merges become rarer (arXiv 2310.14423).
 
-  python -m experiments.methods qsr
+  diloco-jax train --config=quickstart --config.method=qsr --config.launch.runtime=one_program
 
   A round that begins at the learning rate η lasts H = max(H₀, ⌊(α / η)²⌋) steps,
   and ends with θ_m ← mean θ.
 
 The warm-up uses the period of the peak learning rate, and the last round ends with
-the run. It needs the argument `due`, so it runs only in the transformation.
+the run. It needs `due`, so it runs in the transformation and as one program.
 
 Departures from the paper: α is not tuned. H₀ is half of the gallery's period and
 α = √H₀ times the peak, so that it merges about as often as the other methods.
@@ -41,6 +41,6 @@ def make(
     outer=optax.sgd(1.0),
     period=setup.period,
     messages=len(merges),
-    runtimes=('transformation',),
-    due=[step + 1 in merges for step in range(setup.steps)],
+    runtimes=common.SINGLE_PROGRAM,
+    due=[step + 1 in merges for step in range(max(setup.steps, setup.length))],
   )

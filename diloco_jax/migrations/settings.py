@@ -56,7 +56,8 @@ ADDED: Mapping[str, Value] = {
   'metrics.eval_on': 'auto', 'init_from': '', 'branch_from': '', 'lora.rank': 0,
   'lora.alpha': 0.0, 'lora.targets': 'all', 'lora.base_dtype': 'auto',
   'lora.tokens': 'auto', 'lora.adapter': '', 'method': '',
-  'method_overrides': '', 'chaos_speedup': 0.0,
+  'method_overrides': '', 'chaos_speedup': 0.0, 'sync.upload_filter': '',
+  'inner.shared_noise': False, 'first_islands': 0,
 }  # fmt: skip
 
 # The last value of `sync.revision` in each of these versions.
@@ -138,6 +139,11 @@ class Migrated:
     'Whether a capped evaluation of built-in data selects rows. If not, the held-out'
     ' losses so far are those of whole batches.',
   )
+  runs_as_written: bool = setting(
+    True,
+    'Whether noise that all islands share, and rebasing with a rule that only sends,'
+    ' must be chosen. If not, the run began without that choice.',
+  )
   revision: int = setting(_VERSION_0_10, 'Part of the configuration hash.')
   preemptible: bool = setting(True, 'Part of the configuration hash.')
   adaptive_timeouts: bool = setting(True, 'Part of the configuration hash.')
@@ -146,7 +152,8 @@ class Migrated:
   def had_other_rules(self) -> bool:
     """Whether the run began under rules that give other results than today's."""
     # Only an earlier release's run keeps more. Its sweep keeps its sample too.
-    return dataclasses.replace(self, samples_rows=True) != self.of_branch()
+    kept = dataclasses.replace(self, samples_rows=True, runs_as_written=True)
+    return kept != self.of_branch()
 
   @property
   def unchosen_by_method(self) -> tuple[str, ...]:
@@ -188,6 +195,7 @@ def upgraded(
   if 'migrated.revision' not in flat:
     flat |= _of_retired(flat, retired)
   flat.setdefault('migrated.samples_rows', False)
+  flat.setdefault('migrated.runs_as_written', False)
   given = flat.get('given', [])
   if 'inner.lr_reason' not in stored and isinstance(given, list):
     chosen = (k for k, x in _CONSTANTS.items() if flat.get(k, x) != x)

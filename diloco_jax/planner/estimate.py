@@ -359,7 +359,7 @@ def _with_exchange(
 
 
 def _merges_in_pieces(run: RunConfig) -> bool:
-  return run.sync.merge in outer.MERGE_RULES
+  return run.sync.merge in outer.MERGE_RULES and not run.sync.upload_filter
 
 
 def _merges_packed(run: RunConfig) -> bool:
@@ -621,9 +621,12 @@ def syncer_bytes(planned: assembly.Layout) -> int:
 
 def _wire_bytes(run: RunConfig, partition: A.Partition) -> list[list[int]]:
   """Returns the bytes of each fragment, as uploaded and as downloaded."""
+  codec = methods.download(run)
   return [
-    [methods.wire_bytes(partition, p, codec) for p in range(run.sync.fragments)]
-    for codec in (methods.upload(run), methods.download(run))
+    max(methods.upload_bytes(run, partition), key=sum),
+    [
+      methods.wire_bytes(partition, p, codec) for p in range(run.sync.fragments)
+    ],
   ]
 
 

@@ -211,7 +211,7 @@ def accept(
   if config is not None and config_hash(config) != config_hash(run):
     raise refused('config_hash', f'other: {differing_keys(config, run)}')
   user_code.trust_given(run, code)
-  paths = user_code.named(run, user_code.CODEC_SETTINGS)
+  paths = user_code.named(run, user_code.MESSAGE_SETTINGS)
   if rule is None:
     paths |= user_code.named(run, [user_code.ISLAND_RULE])
   user_code.check_trusted(paths, lambda _: f'code={paths} to connect')
@@ -286,6 +286,7 @@ def new_island(
     planned, shardings, setup.island_rule, placed, offloads=setup.offloads
   )
   fragments = layout.make_fragments(planned, boundary, setup.peers)
+  fragments.assign(restored.machine.island if restored else max(0, index))
   if restored is None:
     if setup.initial is not None:
       fragments.initial = InitialParameters(planned.partition, setup.initial)

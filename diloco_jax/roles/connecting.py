@@ -39,6 +39,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.run_dir import island_name
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
+from diloco_jax.runs.method import as_written
 from diloco_jax.runs.method import layout
 from diloco_jax.runs.method import methods
 from diloco_jax.sites import rule_agreement
@@ -282,6 +283,7 @@ def _agree_on_rule(
 ) -> None:
   """Raises UserError unless the loop's island rule works and is the run's."""
   run, partition = planned.run, planned.partition
+  as_written.check_rule(run, given)
   answer = ''
   if given is not None and run.sync.error_feedback:
     answer = 'the run has sync.error_feedback, which an island rule replaces'

@@ -12,6 +12,7 @@ import optax
 from diloco_jax.algorithm import IslandRule
 from diloco_jax.algorithm import MergeFn
 from diloco_jax.algorithm import TensorCodec
+from diloco_jax.algorithm.uploads import UploadFilter
 from diloco_jax.config.schema import ONE_PROGRAM
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import inherited
@@ -79,6 +80,7 @@ def run(
   upload: TensorCodec | Callable[[], TensorCodec] | None = None,
   download: TensorCodec | Callable[[], TensorCodec] | None = None,
   island_rule: IslandRule | Callable[[RunConfig], IslandRule] | None = None,
+  upload_filter: UploadFilter | None = None,
   callback: object = None,
   method: 'Factory | str | None' = None,
 ) -> RunResult:
@@ -103,7 +105,9 @@ def run(
     download: Replaces `sync.download` in the same way.
     island_rule: Replaces `sync.island_rule`: an `algorithm.IslandRule`, or a
       function from the resolved config to one.
-    callback: Replaces `metrics.callback` in the same way: an object with
+    upload_filter: Replaces `sync.upload_filter`: a function of `(path, island,
+      islands)`.
+    callback: Replaces `metrics.callback` as `island_rule` does: an object with
       `on_merge(merge)` or `on_evaluation(step, params, state)`.
     method: Replaces `config.method`. The objects above beat its parts.
 
@@ -129,6 +133,7 @@ def run(
     'sync.upload': upload,
     'sync.download': download,
     'sync.island_rule': island_rule,
+    'sync.upload_filter': upload_filter,
     'metrics.callback': callback,
     'method': method,
   }

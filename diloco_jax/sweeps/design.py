@@ -54,6 +54,8 @@ class Run(NamedTuple):
   folder: str  # Its name depends on all settings.
   baseline: str = ''  # The folder of the run that it is compared with.
   is_added: bool = False  # It is a baseline, and not one of the user's arms.
+  # False if it is one program only because virtual time cannot run its method.
+  is_timed: bool = True
 
 
 def _label(name: str, settings: Settings) -> str:
@@ -76,6 +78,24 @@ def may_be_fraction(path: str, kind: type) -> bool:
 
 
 def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
+  """Returns an arm's run, as one program if its method needs that."""
+  try:
+    return _on_runtime(base, arm, settings, seed)
+  except method_lib.NeedsOneProgramError:
+    single = copy.deepcopy(base)
+    single.launch.runtime = schema.ONE_PROGRAM
+  try:
+    return _on_runtime(single, arm, settings, seed)._replace(is_timed=False)
+  except UserError as e:
+    fix = (
+      'its method runs only as one program, so leave out the arm or the setting'
+    )
+    raise UserError([x._replace(fix=fix) for x in e.problems]) from e
+
+
+def _on_runtime(
+  base: ConfigDict, arm: str, settings: Settings, seed: int
+) -> Run:
   config = copy.deepcopy(base)
   method_lib.declare(config, settings)
   types = config_lib.leaf_types(config)
@@ -118,7 +138,8 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
     named = [
       x._replace(where=f'{x.where} in the arm {arm}') for x in e.problems
     ]
-    raise UserError(named) from e
+    is_elsewhere = isinstance(e, method_lib.NeedsOneProgramError)
+    raise (type(e) if is_elsewhere else UserError)(named) from e
   # How often a run saves changes no result, so it must not change its folder.
   saving = dataclasses.replace(
     run.checkpoint, wall_every_s=0.0, keep_unverified=False, code_version=''
@@ -185,7 +206,10 @@ def _baseline(
   )
   for path, value in schema.flatten(arm.config.to_dict()).items():
     # Such a setting refers lazily to one of the method.
-    if not path.startswith(of_method) and first.get(path, value) != value:
+    if (
+      not path.startswith((*of_method, *_OWN))
+      and first.get(path, value) != value
+    ):
       shared[path] = value
   run = config_lib.resolve(arm.config)
   has_own_data = (

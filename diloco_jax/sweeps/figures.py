@@ -174,6 +174,8 @@ def draw_curves(
         points = over_seeds(own)
         seconds, tokens, means = points.mean(0)
         xs, color = tokens if x_label == 'tokens' else seconds, f'C{k}'
+        if np.isnan(xs).all():  # It has no simulated time.
+          continue
         every = max(1, len(xs) // 12)
         (legend[arm],) = axes.plot(
           xs, means, style(k), c=color, markevery=every
@@ -281,7 +283,8 @@ def write(
     if evaluated:
       points = over_seeds(evaluated)
       seconds, tokens, losses = points.mean(0).tolist()
-      by_time.append(svg.Series(arm, seconds, losses))
+      if not np.isnan(seconds).all():
+        by_time.append(svg.Series(arm, seconds, losses))
       by_tokens.append(svg.Series(arm, tokens, losses))
       bands[arm] = points.min(0)[2].tolist(), points.max(0)[2].tolist()
   charts, y_label = [], title(metric)

@@ -145,7 +145,7 @@ def _add_targets(
     return
   for row in rows:
     times = [_time_to(target, x) for x in curves.get(row['arm'], ())]
-    times = [] if row['flaw'] else times
+    times = [] if row['flaw'] or row['wall_s'] is None else times
     row.update(target_loss=target, time_to_target_s=_mean(times))
 
 
@@ -180,7 +180,7 @@ def _cells(
   row: Row, arm: tuned.Arm, comparison: tuned.Comparison, clock: str
 ) -> dict[str, str]:
   """Returns a row as it is shown, by the titles of its columns."""
-  is_timed = row['status'] == tuned.OK and not row['flaw']
+  is_timed = row['wall_s'] is not None and not row['flaw']
   is_late = is_timed and row['time_to_target_s'] is None
   chosen = (f'{figures.short(k)}={x:g}' for k, x in arm.best.items())
   return {
@@ -281,6 +281,7 @@ def _notes(comparison: tuned.Comparison, rows: Sequence[Row]) -> Iterator[str]:
       ' over the seeds.'
     )
   yield 'MB sent is what all workers upload, or send in a ring all-reduce.'
+  yield from results.untimed(x for arm in comparison.arms for x in arm.finals)
   if comparison.split == 'validation':
     yield (
       'The winners were chosen on the reported data, so the results may be'

@@ -5,6 +5,7 @@ import json
 from typing import NamedTuple
 
 from diloco_jax import config as config_lib
+from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.planner import estimate
 from diloco_jax.planner import report
@@ -31,6 +32,9 @@ class Arm(NamedTuple):
 
 
 def _arm(run: design.Run, runs: int) -> Arm:
+  if not run.is_timed:
+    got, fix = f'the arm {run.arm}, which is one program', 'plan it by itself'
+    raise UserError([Problem('the plan of a sweep', got, '', fix)])
   try:
     resolved = design.on_all_devices(run, config_lib.resolve(run.config))
     plan, compiled = estimate.compiled_plan(resolved)

@@ -1,6 +1,7 @@
 """The table and the page of a sweep."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+import math
 import pathlib
 import statistics
 from typing import NamedTuple
@@ -278,6 +279,19 @@ def _metric_curves(
   return found
 
 
+def _timed(curve: comparison.Curve, run: design.Run) -> comparison.Curve:
+  """Real seconds must not stand beside simulated ones."""
+  unknown = [math.nan] * len(curve.seconds)
+  return curve if run.is_timed else curve._replace(seconds=unknown)
+
+
+def untimed(runs: Iterable[design.Run]) -> list[str]:
+  """Returns a sentence about the arms without a simulated time, if there are any."""
+  arms = ', '.join(dict.fromkeys(x.arm for x in runs if not x.is_timed))
+  text = f'These arms ran as one program, and have no simulated time or traffic: {arms}.'
+  return [text] if arms else []
+
+
 def read_runs(
   runs: Sequence[design.Run], workdir: pathlib.Path, errors: Mapping[str, str]
 ) -> Results:
@@ -294,14 +308,19 @@ def read_runs(
       found = comparison.totals(folder)
       found[_OPTIMIZER] = description.of_baseline(folder)
       evaluations = comparison.evaluations(folder)
+      if not run.is_timed:
+        found['wall_s'] = None
+        evaluations = [x | {'time_s': None} for x in evaluations]
       read.evaluations.extend(name | x for x in evaluations)
       if found['status'] != summary.UNFINISHED:
         read.curves.setdefault(run.arm, []).append(
-          comparison.held_out_curve(folder)
+          _timed(comparison.held_out_curve(folder), run)
         )
         own = _metric_curves(evaluations) | comparison.merge_curves(folder)
         for key, curve in own.items():
-          read.metrics.setdefault(key, {}).setdefault(run.arm, []).append(curve)
+          read.metrics.setdefault(key, {}).setdefault(run.arm, []).append(
+            _timed(curve, run)
+          )
         found['flaw'] = flaw(folder, found) or None
         tokens = (
           found['tokens_merged'] or 0
@@ -341,7 +360,9 @@ def withdraw(workdir: pathlib.Path) -> None:
 
 def clock_of(runs: Sequence[design.Run]) -> str:
   """Returns the word for the time that these runs measure."""
-  is_real = any(x.config.launch.runtime != 'virtual' for x in runs)
+  is_real = any(
+    x.config.launch.runtime != 'virtual' for x in runs if x.is_timed
+  )
   return 'real' if is_real else 'simulated'
 
 
@@ -408,7 +429,10 @@ def write(
   metrics = shown_metrics(rows, scalars.EVAL)
   titles = {x: f'held-out {x.removeprefix(scalars.EVAL)}' for x in metrics}
   head = [*(x.format(clock=clock) for x in _HEAD), *titles.values()]
-  arms, notes = _arms(rows, metrics), list(_notes(rows, grid, clock))
+  arms, notes = (
+    _arms(rows, metrics),
+    [*_notes(rows, grid, clock), *untimed(runs)],
+  )
   further = _baseline_columns(rows)
   head += further
   arms = [(*x, *more) for x, *more in zip(arms, *further.values(), strict=True)]

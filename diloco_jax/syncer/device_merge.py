@@ -21,6 +21,8 @@ from diloco_jax.algorithm import agreement
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import outer
 from diloco_jax.algorithm import pseudogradient
+from diloco_jax.algorithm.uploads import EVERYTHING
+from diloco_jax.algorithm.uploads import Selection
 from diloco_jax.pytrees import PyTree
 from diloco_jax.syncer import combining
 
@@ -39,10 +41,12 @@ class Contribution:
     encoded: Its arrays. Its names sort as those of the fragment's tensors do.
     measured: The sum of squares of its decoded values, and whether the island's
       exact values were finite.
+    selection: The parts of the fragment that it holds.
   """
 
   encoded: A.Encoded
   measured: jax.Array
+  selection: Selection = EVERYTHING
 
   @functools.cached_property
   def _numbers(self) -> list[float]:
@@ -58,6 +62,11 @@ class Contribution:
     if pseudogradient.SQUARES_MIN < self._numbers[0] < math.inf:
       return math.sqrt(self._numbers[0])
     return agreement.norm(_decode(self.encoded))
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _unpacked(encoded: A.Encoded, selection: Selection) -> A.Encoded:
+  return A.encode(selection.unpacked(A.decode(encoded)), 'f32')
 
 
 def _decoded_stack(given: Sequence[A.Encoded]) -> Tensors:
@@ -214,7 +223,10 @@ class OnDevice(combining.Combiner):
       [x.encoded for x in deltas],
     )
     gathered: list[A.Encoded] = jax.device_put(replicas, self._device)
-    return gathered
+    return [
+      _unpacked(x, own.selection) if own.selection.kind else x
+      for x, own in zip(gathered, deltas, strict=True)
+    ]
 
   def _padded_count(self, contributions: int) -> int:
     size = combining.bucket(contributions, self._islands)

@@ -4,8 +4,6 @@ from collections.abc import Callable
 import math
 from typing import NamedTuple
 
-import numpy as np
-
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import agreement
 from diloco_jax.syncer.piecewise import Contribution
@@ -40,4 +38,4 @@ def inspect(
     return Inspection('shape' if is_expected else 'dtype')
   if not math.isfinite(norm):
     return Inspection('nonfinite')
-  return Inspection('', min(norm, float(np.finfo(np.float32).max)), delta)
+  return Inspection('', store.guarded_norm(fragment, delta, norm), delta)

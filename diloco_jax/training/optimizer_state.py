@@ -2,17 +2,15 @@
 through merges, and which may join in the middle of a run.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection
 import functools
 import re
 
 import jax
-from jax.extend import core
 import jax.numpy as jnp
 import optax
 
-from diloco_jax.algorithm import island_axis
-from diloco_jax.algorithm import island_keys
+from diloco_jax.algorithm import keywords
 from diloco_jax.algorithm import parameter_copies
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -47,19 +45,6 @@ def _nodes(state: PyTree) -> list[str]:
   names: list[str] = []
   jax.tree.leaves(state, is_leaf=lambda x: bool(names.append(type(x).__name__)))  # type: ignore[func-returns-value]
   return names
-
-
-def references(
-  tx: optax.GradientTransformationExtraArgs,
-  params: PyTree,
-  extra: Sequence[str],
-) -> dict[int, int]:
-  """Maps each leaf of the state that stays the initial parameter to that one."""
-  return parameter_copies.references(tx, params, _examples(extra))
-
-
-def _examples(names: Sequence[str]) -> dict[str, jax.Array]:
-  return {x: jnp.int32(0) if x == 'index' else jnp.float32(0) for x in names}
 
 
 def relative(
@@ -105,53 +90,6 @@ def relative(
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _argument_lists() -> Iterator[tuple[str, ...]]:
-  choices = ('index',), ('index', 'value'), ('value',), ()
-  yield from choices
-  yield from ((*x, 'progress') for x in choices)
-
-
-def has_collectives(
-  tx: optax.GradientTransformationExtraArgs, params: PyTree
-) -> bool:
-  """Returns whether `update` calls a collective over the island axis."""
-  for names in _argument_lists():
-    try:
-      state = jax.eval_shape(tx.init, params)
-      jax.eval_shape(tx.update, params, state, params, **_examples(names))
-    except Exception as error:  # `extra_arguments` reports any other.
-      if island_axis.is_unbound(error):
-        return True
-    else:
-      break
-  return False
-
-
-def draws_shared_noise(
-  tx: optax.GradientTransformationExtraArgs, params: PyTree
-) -> bool:
-  """Returns whether `update` draws random numbers that all islands share."""
-  if any(
-    map(island_keys.is_key, jax.tree.leaves(jax.eval_shape(tx.init, params)))
-  ):
-    return False
-  axes = [(island_axis.NAME, 2)] if has_collectives(tx, params) else None
-  alone = tx._replace(update=island_axis.alone(tx.update)) if axes else tx
-  extra = _examples(extra_arguments(alone, params, 'the optimizer'))
-  # Without an axis, JAX still has this trace from the two checks.
-  trace = jax.make_jaxpr(tx.update, axis_env=axes)(
-    params, jax.eval_shape(tx.init, params), params, **extra
-  )
-  used = set(_primitives(trace.jaxpr))
-  return 'random_bits' in used and 'axis_index' not in used
-
-
-def _primitives(jaxpr: core.Jaxpr) -> Iterator[str]:
-  yield from (x.primitive.name for x in jaxpr.eqns)
-  for inner in core.subjaxprs(jaxpr):
-    yield from _primitives(inner)
-
-
 def _refusal(where: str, error: Exception, expected: str) -> UserError:
   """Describes an error of the user's optimizer."""
   if re.search(r"a subtree of type\s+<class 'flax\.nnx\.", str(error)):
@@ -167,33 +105,24 @@ def _refusal(where: str, error: Exception, expected: str) -> UserError:
   return UserError([Problem(where, got, expected, '')])
 
 
-def extra_arguments(
+def check(
   tx: optax.GradientTransformationExtraArgs, params: PyTree, where: str
-) -> tuple[str, ...]:
-  """Returns which of `index`, `progress` and `value`, the loss, `update` gets.
-
-  Raises:
-    UserError: The optimizer cannot be used on an island.
-  """
-  expected = (
-    'an optimizer whose update needs at most params, index, progress and value'
-  )
-  failure: Exception | None = None
+) -> None:
+  """Raises UserError if the optimizer cannot be used on an island."""
   try:
     state = jax.eval_shape(tx.init, params)
   except Exception as error:  # A user's code may raise anything.
     raise _refusal(where, error, 'an init that works') from error
   if refused := [_REFUSED[x] for x in _nodes(state) if x in _REFUSED]:
     raise UserError([Problem(where, refused[0], 'another optimizer', '')])
-  for names in _argument_lists():
-    try:
-      jax.eval_shape(tx.update, params, state, params, **_examples(names))
-    except Exception as error:
-      failure = error if names == ('index', 'value') else failure
-    else:
-      return names
-  assert failure is not None
-  raise _refusal(where, failure, expected) from failure
+  try:
+    jax.eval_shape(tx.update, params, state, params, **keywords.of_a_step())
+  except Exception as error:
+    expected = (
+      'an optimizer whose update works with params, index, progress, value, island'
+      ' and islands'
+    )
+    raise _refusal(where, error, expected) from error
 
 
 @functools.lru_cache(maxsize=256)

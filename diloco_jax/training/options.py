@@ -3,6 +3,7 @@
 import dataclasses
 
 from diloco_jax.options import ADJUSTABLE
+from diloco_jax.options import CHANGEABLE
 from diloco_jax.options import COUNT
 from diloco_jax.options import FRACTION
 from diloco_jax.options import ISLAND
@@ -133,6 +134,11 @@ class InnerOptions:
     'Let any copy of the parameters in the optimizer state follow the merges. '
     'A drift correction needs false.',
     fallback=True,
+  )
+  shared_noise: bool = setting(
+    False,
+    'Let the optimizer draw the same random numbers on all islands.',
+    scope=CHANGEABLE,
   )
 
 

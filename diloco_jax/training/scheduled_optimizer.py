@@ -19,7 +19,9 @@ from diloco_jax.algorithm import hoisting
 from diloco_jax.algorithm import hyperparameters
 from diloco_jax.algorithm import island_axis
 from diloco_jax.algorithm import island_keys
+from diloco_jax.algorithm import keywords
 from diloco_jax.algorithm import muon
+from diloco_jax.algorithm import parameter_copies
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
@@ -110,16 +112,18 @@ class ScheduledOptimizer:
     of_method: optax.GradientTransformation | None = None,
     resets_references: bool = False,
     chooses_bf16: bool = False,
+    islands: int = 1,
   ) -> None:
     """`read_initial` returns the parameters that the run began with.
 
     With `resets_references`, the reference weights of a stored state are not used.
     With `chooses_bf16`, the devices decide in place of `options.muon_bf16`.
+    `islands` is their number at the start of the run.
     """
     self._hardware = _hardware(
       model, None if chooses_bf16 else options.muon_bf16
     )
-    self._resets_references = resets_references
+    self._resets_references, self._islands = resets_references, islands
     self._model, self.options, self._run = model, options, length
     self._read_initial = read_initial
     own = getattr(model.task, 'inner_optimizer', None)
@@ -127,7 +131,7 @@ class ScheduledOptimizer:
     own = own if of_method is None else lambda _: of_method
     self._has_schedule = own is None
     self.is_built_in = own is None and ':' not in options.optimizer
-    self._tx = self._plain_tx = optax.with_extra_args_support(
+    self._tx = self._plain_tx = keywords.accepting(
       unwrapped(own(options))
       if own is not None
       else inner_optimizer(options, tensors)
@@ -142,7 +146,6 @@ class ScheduledOptimizer:
     )
 
   def _adapt_optimizer(self) -> None:
-    self._extra_arguments: tuple[str, ...] = ('index',)
     self.collectives_in = ''
     self.moves_copies = False
     # The parameter that each leaf of reference weights in the state copies.
@@ -154,15 +157,17 @@ class ScheduledOptimizer:
       where = 'inner_optimizer'
     if hasattr(self._model.task, 'inner_optimizer'):
       where = "the task's inner_optimizer"
-    if optimizer_state.has_collectives(self._tx, self._model.masters):
+    update = functools.partial(self._tx.update, islands=self._islands)
+    self._tx = self._plain_tx = self._tx._replace(update=update)
+    if island_keys.has_collectives(
+      self._tx, self._model.masters, self._islands
+    ):
       self.collectives_in = where
       self._tx = self._tx._replace(update=island_axis.alone(self._tx.update))
     single = self._tx
-    self._extra_arguments = optimizer_state.extra_arguments(
-      self._tx, self._model.masters, where
-    )
-    self._references = optimizer_state.references(
-      self._plain_tx, self._model.masters, self._extra_arguments
+    optimizer_state.check(self._tx, self._model.masters, where)
+    self._references = parameter_copies.references(
+      self._plain_tx, self._model.masters, keywords.of_a_step()
     )
     if self.options.relative_state:
       self._tx = optimizer_state.relative(
@@ -246,7 +251,7 @@ class ScheduledOptimizer:
   def transformation(
     self, *, on_island: bool, is_portable: bool = False
   ) -> optax.GradientTransformationExtraArgs:
-    """Returns the optimizer. Its `update` needs `rate`, `index`, `value` and `progress`.
+    """Returns the optimizer. Its `update` needs `rate` and `keywords.of_a_step`.
 
     Args:
       on_island: False if the caller has an island axis, and handles
@@ -270,7 +275,7 @@ class ScheduledOptimizer:
     rate: jax.Array,
     **known: jax.Array,
   ) -> tuple[PyTree, PyTree]:
-    extra = {x: known[x] for x in self._extra_arguments}
+    extra = known | keywords.place(known['island'], self._islands)
     with muon.hardware(hardware):
       updates, opt_state = tx.update(grads, opt_state, params, **extra)
     return jax.tree.map(lambda x: rate * x, updates), opt_state

@@ -214,9 +214,8 @@ class TrainStep:
       return hoisting.unchanged(update)
     params, state, _ = self.carry
     known = dict.fromkeys(['rate', 'value', 'progress'], np.float32(0))
-    return hoisting.hoisted(
-      update, params, state, params, known | {'index': np.int32(0)}
-    )
+    counts = dict.fromkeys(['index', 'island'], np.int32(0))
+    return hoisting.hoisted(update, params, state, params, known | counts)
 
   def _jit_step(self) -> jax.stages.Wrapped:
     carry = (
@@ -268,6 +267,7 @@ class TrainStep:
       # An optimizer with a schedule of its own may ask for the step's index.
       step = jnp.where(global_step < 0, index, global_step)
       known = {'rate': rate, 'index': step, 'value': loss, 'progress': fraction}
+      known['island'] = island
       if not self.optimizer.is_built_in:
         opt_state = optimizer_state.following(opt_state, global_step)
       updates, opt_state = self._update.apply(

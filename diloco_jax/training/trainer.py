@@ -65,6 +65,7 @@ class Trainer:
     resets_references: bool = False,
     has_loaded_state: bool = False,
     chooses_bf16: bool = False,
+    islands: int = 1,
   ):
     """Checks the mesh and plans the shardings; allocates nothing.
 
@@ -72,9 +73,9 @@ class Trainer:
     `initial` returns the trainable ones that the run began with.
     A schedule that is as long as the run, `steps`, ends with the run's budget.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
-    `state_leases` is passed on to `ModelEvaluation`, and `resets_references` and
-    `chooses_bf16` to `ScheduledOptimizer`. `has_loaded_state` is passed on to
-    `frozen.tracing`.
+    `state_leases` is passed on to `ModelEvaluation`, and `resets_references`,
+    `chooses_bf16` and `islands` to `ScheduledOptimizer`. `has_loaded_state` is
+    passed on to `frozen.tracing`.
 
     Raises:
       UserError: mesh, batch, parameters or their sharding rules do not fit.
@@ -103,6 +104,7 @@ class Trainer:
       of_method=optimizer,
       resets_references=resets_references,
       chooses_bf16=chooses_bf16,
+      islands=islands,
     )
     self.train_step = TrainStep(self.model, self.optimizer)
     self.evaluation = ModelEvaluation(self.model, state_leases)

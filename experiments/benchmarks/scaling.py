@@ -149,7 +149,11 @@ def cases() -> dict[str, Callable[[int], Work]]:
   )
   found |= {f'syncer {x}': case(syncer, rule=x) for x in outer.RULES}
   found['syncer int4'] = case(syncer, merge='rda', sent_as='int4')
-  found |= {f'gallery {x}': case(gallery, name=x) for x in methods.SYNCHRONOUS}
+  found |= {
+    f'gallery {x}': case(gallery, name=x)
+    for x in methods.SYNCHRONOUS
+    if x != 'spes'
+  }
   text = {'model.depth': 1, 'data.sequence': 64, 'data.batch': 8}
   large_vocabulary = text | {'model.vocab': 2048, 'data.batch': 2}
   for name, task, grows, changes in (

@@ -14,6 +14,7 @@ from experiments.methods import training
 
 _BASELINES = 'diloco', 'local_adamw', 'parallel_adamw', 'parallel_muon'
 METHODS = methods.SYNCHRONOUS | {x: methods.BASELINES[x] for x in _BASELINES}
+del METHODS['spes']  # The task has no experts.
 
 
 def _parser() -> argparse.ArgumentParser:

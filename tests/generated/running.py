@@ -62,9 +62,22 @@ def _task_factory(program):
   return pkgutil.resolve_name(program['stages'][0]['file']['task'])
 
 
+def _upload_filter(program):
+  """Some programs have a filter that the release lacks, and that selects everything."""
+  is_comparable = all(
+    not x.get('by_release') and x['file']['preset'] != 'data_parallel'
+    for x in program['stages']
+  )
+  first = program['stages'][0]['file']
+  is_drawn = (first.get('sync.period'), first.get('sync.fragments')) == (4, 1)
+  if releases.is_unpacked() or not (is_comparable and is_drawn):
+    return {}
+  return {'sync.upload_filter': 'tests.own_methods.parts:everything'}
+
+
 def _write_config(program, stage, name):
   settings = stage['file'] | {'launch.runtime': stage['runtime']}
-  settings |= new_settings(program)
+  settings |= new_settings(program) | _upload_filter(program)
   if program['entry'] == 'python':
     del settings['task']  # It is an argument of `run`.
   if stage['runtime'] == 'virtual':

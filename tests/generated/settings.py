@@ -43,6 +43,7 @@ CASES = {
     'sync.round_members': 'each', 'sync.adopt': 'overwrite', 'sync.merge': 'mean',
     'sync.upload': 'int8', 'sync.download': 'int8', 'sync.adaptive_grace': False,
     'sync.island_rule': 'tests.own_methods.parts:stateful',
+    'sync.upload_filter': 'tests.own_methods.parts:own_rows',
     'metrics.callback': 'tests.own_methods.parts:Vandal',
     'sync.stop': 'rounds',
     'launch.latency_ms': 700.0, 'launch.bandwidth_mbps': 0.001,
@@ -155,7 +156,7 @@ EXCEPTIONS = {
     'checkpoint.time_share metrics.eval_time_share'
   ),
   'They need a special model, optimizer or input, and have tests of their own.': (
-    'sync.split inner.relative_state lora.adapter '
+    'sync.split inner.relative_state inner.shared_noise lora.adapter '
     'data.skip_unusable sync.guards method_overrides'
   ),
 }

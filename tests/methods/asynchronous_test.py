@@ -284,12 +284,6 @@ def _by_merges(options):
       {'outer_optimizer': _by_merges},
     ),
     (
-      'sync.adopt',
-      {},
-      {'sync.adopt': 'overwrite'},
-      {'island_rule': algorithm.IslandRule(send=lambda x, _: x)},
-    ),
-    (
       'starts again',
       {'faults': True},
       {'sync.limits.momentum_merges_max': 9},

@@ -27,6 +27,7 @@ IN_CI = {
   ('demo', 'virtual'),
   ('sparseloco', 'threads'),
   ('eager', 'one_program'),
+  ('qsr', 'one_program'),
 }
 
 
@@ -77,7 +78,9 @@ def test_it_follows_its_equations(name, runtime, monkeypatch):
   else:
     config = training.make_config(SETUP, seed=0)
     config.data.batch = 1
-    arguments = training.configure(config, method)
+    arguments = (
+      {'method': name} if method.due else training.configure(config, method)
+    )
     result = diloco_jax.run(Task(), config, runtime, **arguments)
     found = result.params['w']
     if runtime == 'virtual':
@@ -108,7 +111,9 @@ def test_data_parallelism_follows_its_equations(name, runtime):
   np.testing.assert_allclose(result.params['w'], expected, atol=2e-5)
 
 
-@pytest.mark.parametrize('name', methods.SYNCHRONOUS)
+@pytest.mark.parametrize(
+  'name', [x for x in methods.SYNCHRONOUS if x != 'spes']
+)
 def test_the_global_model_reaches_the_optimum_of_a_quadratic(name):
   setup = common.Setup(islands=4, steps=2000, period=4)
   random = np.random.default_rng(1)

@@ -1,4 +1,4 @@
-"""Every method that runs in virtual time can be tuned by its name alone."""
+"""Every method can be tuned by its name alone."""
 
 import math
 
@@ -13,29 +13,74 @@ pytestmark = pytest.mark.integration
 
 SMALL = {'islands': 4, 'steps': 16, 'sync.period': 4}
 SINGLE_PROGRAM_ONLY = {'eager', 'des_loc', 'scaffold', 'qsr'}
-NAMES = [x for x in methods.METHODS if x not in SINGLE_PROGRAM_ONLY]
+NAMES = [x for x in methods.METHODS if x != 'spes']  # That one needs experts.
 # The others have `lr` and `outer_lr`.
 SEARCHED = {
   'fedasync': ['lr', 'mixing'],
   'decoupled_muloco': ['lr_scale', 'outer_lr'],
   'demo': ['lr'],
+  'des_loc': ['lr'],
+  'qsr': ['lr'],
   'local_adamw': ['lr'],
 } | {x: ['lr'] for x in NAMES if x.startswith('parallel_')}
 
 
 def space_of(name, **values):
-  settings = SMALL | {'method': name, 'launch.runtime': 'virtual'}
+  runtime = 'one_program' if name in SINGLE_PROGRAM_ONLY else 'virtual'
+  settings = SMALL | {'method': name, 'launch.runtime': runtime}
   config = regression.config_of(settings)
   config.method_args = values
   return space.of(name, {}, diloco_jax.config.resolve(config))
 
 
-def test_only_methods_that_virtual_time_refuses_are_left_out():
-  for name in SINGLE_PROGRAM_ONLY:
-    with pytest.raises(
-      diloco_jax.errors.UserError, match='one that it runs on'
-    ):
-      space_of(name)
+def test_an_arm_that_needs_one_program_has_tokens_but_no_time(tmp_path):
+  arms = {x: {'method': x} for x in ('diloco', 'qsr')}
+  timed, untimed = diloco_jax.tune(
+    regression.config_of(SMALL), tmp_path, arms=arms, trials=1, seeds=[1],
+    task=regression.Task,
+  )  # fmt: skip
+  assert untimed['status'] == 'ok' and math.isfinite(untimed['mean'])
+  assert untimed['tokens_merged'] == timed['tokens_merged']
+  assert untimed['wall_s'] is untimed['time_to_target_s'] is None
+  assert timed['wall_s'] and timed['time_to_target_s']
+  table = (tmp_path / 'table.md').read_text()
+  assert 'simulated time (s)' in table and 'not reached' not in table
+  assert 'no simulated time or traffic: qsr' in table
+
+
+def test_a_sweep_compares_it_with_a_simulated_baseline(tmp_path):
+  baseline, arm = diloco_jax.sweep(
+    regression.config_of(SMALL), tmp_path, arms={'a': {'method': 'scaffold'}},
+    task=regression.Task,
+  )  # fmt: skip
+  assert baseline['wall_s'] and arm['wall_s'] is None and arm['gap'] is not None
+
+
+@pytest.mark.parametrize(
+  'scenario',
+  [{'launch.unequal': '1.launch.speed=0.5'}, {'launch.latency_ms': 5.0}],
+)
+def test_it_is_refused_in_a_scenario_of_separate_islands(scenario, tmp_path):
+  with pytest.raises(
+    diloco_jax.errors.UserError, match=r'in the arm a.*only as one'
+  ):
+    diloco_jax.tune(
+      regression.config_of(SMALL), tmp_path, arms={'a': {'method': 'des_loc'}},
+      scenarios={'equal': {}, 'other': scenario}, task=regression.Task,
+    )  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_one_call_has_a_row_for_every_method(tmp_path):
+  config = diloco_jax.config.default_config()
+  config.update_from_flattened_dict(
+    SMALL | {'model.width': 16, 'model.depth': 1, 'model.experts': 4}
+  )
+  config.data.sequence, config.metrics.final_eval_tokens = 16, 512
+  arms = {x: {'method': x} for x in methods.METHODS}
+  rows = diloco_jax.tune(config, tmp_path, arms=arms, trials=1, seeds=[1])
+  assert {x['arm']: x['status'] for x in rows} == dict.fromkeys(arms, 'ok')
 
 
 @pytest.mark.parametrize('name', NAMES)
@@ -69,7 +114,11 @@ def test_each_searched_value_changes_the_loss(name):
 
   def loss(point):
     values = {k.partition('.')[2]: x for k, x in found.values(point).items()}
-    result = regression.train(SMALL | {'method': name, 'method_args': values})
+    config = regression.config_of(
+      SMALL | {'method': name, 'method_args': values}
+    )
+    runtime = 'one_program' if name in SINGLE_PROGRAM_ONLY else 'virtual'
+    result = diloco_jax.run(regression.Task(), config, runtime)
     return result.summary['eval_loss']
 
   points = [(0,), (-2,)] if len(found.axes) == 1 else [(0, 0), (-2, 0), (0, -2)]

@@ -30,8 +30,9 @@ def copy_of_built_in(config):
 
 
 def error_feedback(config):
-  def send(delta, error):
-    return each(lambda d, e: d + 0.5 * e, delta, error)
+  def send(delta, error, island=0, islands=1):
+    decay = jnp.where((island >= 0) & (island < islands), 0.5, jnp.nan)
+    return each(lambda d, e: d + decay * e, delta, error)
 
   def receive(local, merge, error):
     unsent = optax.tree.sub(send(merge.delta, error), merge.sent)
@@ -41,6 +42,15 @@ def error_feedback(config):
     return local, optax.tree.where(merge.included, unsent, error)
 
   return algorithm.IslandRule(optax.tree.zeros_like, send, receive)
+
+
+def everything(path, island, islands):
+  """An upload filter that must change no result."""
+  return True
+
+
+def own_rows(path, island, islands):
+  return slice(island, None, islands)
 
 
 def stateful(config=None):

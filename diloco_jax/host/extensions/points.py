@@ -10,6 +10,7 @@ PARAMETERS: dict[str, tuple[str, ...]] = {
   'sync.upload': (),
   'sync.download': (),
   'sync.island_rule': ('config',),
+  'sync.upload_filter': ('path', 'island', 'islands'),
   'metrics.callback': ('config',),
 }
 

@@ -4,10 +4,12 @@ Every process of an island runs the same operations in the same order. They keep
 state: each takes the parameters and groups of arrays, and returns both.
 """
 
+import collections
 from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 import jax
+import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.island.exchange import moving
@@ -52,7 +54,6 @@ class Boundary:
 
   Attributes:
     design: The rule and the codecs.
-    programs: Those of each fragment.
     offloads: Whether anchors and states wait in pinned host memory. It may be turned on
       at any time, and differ between the processes.
   """
@@ -69,16 +70,28 @@ class Boundary:
     self.design, self.offloads, self._loop = design, offloads, loop
     self._views = Views(partition, shardings)
     self._names = [sorted(x) for x in partition.names]
-    self.programs = []
-    for p in range(len(partition.sizes)):
-      shapes = {
+    self._shapes = [
+      {
         name: jax.ShapeDtypeStruct(
           partition.shapes[name], partition.dtypes[name], sharding=where
         )
         for name, where in partition.take(shardings, p).items()
       }
-      self.programs.append(programs.of(design, shapes))
+      for p in range(len(partition.sizes))
+    ]
+    self._programs: dict[int, list[programs.Programs]] = {}
     self._first = jax.tree.leaves(shardings)[0]
+
+  def programs_of(self, island: int = 0) -> list[programs.Programs]:
+    """Returns those of each fragment. Only an upload filter makes islands differ."""
+    uploads = self.design.uploads
+    place = island % uploads.islands if uploads else 0
+    if place not in self._programs:
+      self._programs[place] = [
+        programs.of(self.design.of(p, place), x)
+        for p, x in enumerate(self._shapes)
+      ]
+    return self._programs[place]
 
   @property
   def is_in_host_memory(self) -> bool:
@@ -87,8 +100,12 @@ class Boundary:
 
   def shardings(self, fragment: int) -> dict[str, jax.sharding.Sharding]:
     """Returns the sharding of every array of a fragment's groups, by its key."""
-    shapes = self.programs[fragment].shapes.values()
-    return {k: x.sharding for own in shapes for k, x in own.items()}
+    shapes = self.programs_of()[fragment].shapes.values()
+    found = {k: x.sharding for own in shapes for k, x in own.items()}
+    # Under an upload filter, another island's codec may have more states.
+    return collections.defaultdict(
+      lambda: programs.replicated(self._first), found
+    )
 
   def hold(self, fragment: int, values: Mapping[str, PyTree]) -> Group:
     """Places a group of the host, and waits so that no step has to."""
@@ -124,9 +141,8 @@ class Boundary:
     found = self._views.view(params, fragment)
     return tuple(found[x] for x in self._names[fragment])
 
-  def _new(self, fragment: int, given: Groups) -> Group:
+  def _new(self, own: programs.Programs, given: Groups) -> Group:
     """Returns a broadcast's value, which may come whole, encoded or as a difference."""
-    own = self.programs[fragment]
     if NEW in given:
       return self._loaded(given, NEW)[NEW]
     new: Group = self._settled(
@@ -137,15 +153,18 @@ class Boundary:
     return new
 
   def _adopt(
-    self, params: PyTree, fragment: int, mode: str, given: Groups
+    self, params: PyTree, fragment: int, mode: str, given: Groups, island: int
   ) -> tuple[PyTree, Groups]:
-    own, local = self.programs[fragment], self._local(params, fragment)
+    own, local = (
+      self.programs_of(island)[fragment],
+      self._local(params, fragment),
+    )
     if mode == REPEAT:
       new = self._settled(
         own.repeat(local, self._loaded(given, ANCHOR)[ANCHOR])
       )
     else:
-      new = self._new(fragment, given)
+      new = self._new(own, given)
     results: Groups = {NEW: given.get(NEW) or new}
     if mode == RESUME:
       before = self._loaded(given, RULE, ANCHOR)
@@ -157,30 +176,42 @@ class Boundary:
       groups[NEW], state = new, groups.pop(RULE)
       memory = {x.sharding.memory_kind for x in given.get(RULE, {}).values()}
       receive = own.receive[memory == {sharding.HOST_MEMORY}]
-      local, state, has_worked = receive(local, state, groups, mode)
+      local, state, has_worked = receive(
+        local, state, groups, np.int32(island), mode
+      )
       results |= {RULE: state, CHECKS: {CHECKS: has_worked}}
     values = dict(zip(self._names[fragment], self._settled(local), strict=True))
     return self._views.put(params, fragment, values), results
 
   def _run(
-    self, params: PyTree, fragment: int, operation: str, given: Groups
+    self,
+    params: PyTree,
+    fragment: int,
+    operation: str,
+    given: Groups,
+    island: int,
   ) -> tuple[PyTree, Groups]:
-    own = self.programs[fragment]
+    own, index = self.programs_of(island)[fragment], np.int32(island)
     if operation == START:
-      return params, own.start(self._loaded(given, ANCHOR)[ANCHOR])
+      return params, own.start(self._loaded(given, ANCHOR)[ANCHOR], index)
     if operation == SEND:
       groups = self._loaded(given, ANCHOR, RULE, CODEC)
-      return params, own.send(self._local(params, fragment), groups)
-    return self._adopt(params, fragment, operation, given)
+      return params, own.send(self._local(params, fragment), groups, index)
+    return self._adopt(params, fragment, operation, given, island)
 
   def run(
-    self, params: PyTree, fragment: int, operation: str, given: Groups
+    self,
+    params: PyTree,
+    fragment: int,
+    operation: str,
+    given: Groups,
+    island: int,
   ) -> tuple[PyTree, Groups]:
     """Dispatches an operation. An adoption may donate the fragment's parameters."""
     results: Groups = {}
 
     def update(params: PyTree) -> PyTree:
-      params, found = self._run(params, fragment, operation, given)
+      params, found = self._run(params, fragment, operation, given, island)
       results.update(self._settled(found))
       return params
 
@@ -195,12 +226,12 @@ class Boundary:
       if x
     }
 
-  def warm_up(self, params: PyTree) -> None:
+  def warm_up(self, params: PyTree, island: int = 0) -> None:
     """Compiles the programs of a period, without allocating anything."""
     if self._loop is not None:
       params = self._loop.inward(params)
     self._views.warm_up(params)
-    for own in dict.fromkeys(self.programs):
+    for own in dict.fromkeys(self.programs_of(island)):
       for lowered in own.lowered(
         encodes=not self.is_in_host_memory, offloads=self.offloads
       ):

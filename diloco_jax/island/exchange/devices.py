@@ -27,10 +27,15 @@ class Held:
 
 
 class Devices:
-  """Only the training thread may `run`. Any thread may `give` and `fetch`."""
+  """Only the training thread may `run`. Any thread may `give` and `fetch`.
+
+  Attributes:
+    island: The island's index, or until it has joined, the one that it expects.
+  """
 
   def __init__(self, boundary: Boundary, peers: group.Peers) -> None:
     self.boundary, self.is_alone = boundary, peers.is_alone
+    self.island = 0
     self._peers = peers
     self._unused: collections.deque[group.Ticket] = collections.deque()
 
@@ -42,11 +47,14 @@ class Devices:
 
   def _order(self, what: str, **how: object) -> int:
     unused = [self._unused.popleft() for _ in range(len(self._unused))]
-    return self._peers.order(what, unused=unused, **how)
+    return self._peers.order(what, unused=unused, island=self.island, **how)
+
+  def programs_of(self, fragment: int) -> programs.Programs:
+    return self.boundary.programs_of(self.island)[fragment]
 
   def warm_up(self, params: PyTree) -> None:
     self._order(group.WARM_UP)
-    self.boundary.warm_up(params)
+    self.boundary.warm_up(params, self.island)
 
   def run(
     self,
@@ -61,7 +69,9 @@ class Devices:
       group.EXCHANGE, fragment=fragment, operation=operation, given=tickets
     )
     groups = {kind: x.arrays for kind, x in given.items()}
-    params, results = self.boundary.run(params, fragment, operation, groups)
+    params, results = self.boundary.run(
+      params, fragment, operation, groups, self.island
+    )
     return params, {
       kind: self._held(x, f'{number}/{kind}') for kind, x in results.items()
     }

@@ -100,10 +100,19 @@ class Exchange:
     if boundary is not None:
       self.devices = Devices(boundary, peers)
       self._arithmetic = boundary.design.arithmetic
-      self._saved = SavedStates(partition, self._arithmetic)
+      self._saved = SavedStates(partition, boundary.design, 0)
     # Whether each adoption by a user's rule has worked, until that is known.
     self._outcomes: collections.deque[PyTree] = collections.deque()
     self._has_warned = False
+
+  def assign(self, island: int) -> None:
+    """Sets the island's index. States that were made for another one are dropped."""
+    if self._has_devices and island != self.devices.island:
+      self.devices.island = island
+      design = self.devices.boundary.design
+      self._saved = SavedStates(self.partition, design, island)
+      for own in self.fragments:
+        own.drop(RULE, CODEC)
 
   # What the devices hold.
 
@@ -130,7 +139,7 @@ class Exchange:
       own.held[ANCHOR] = self._give(p, own.anchor)
     for kind in list(own.restored):
       own.held[kind] = self.devices.give(p, own.restored.pop(kind))
-    shapes = self.devices.boundary.programs[p].shapes
+    shapes = self.devices.programs_of(p).shapes
     if any(shapes[x] and x not in own.held for x in (RULE, CODEC)):
       given = {ANCHOR: own.held[ANCHOR]}
       own.held = (
@@ -177,7 +186,8 @@ class Exchange:
     wire, codec = own.held[WIRE], self._arithmetic.upload
     arrays = tuple(self.devices.fetch(wire, key) for key in wire.arrays)
     buffers = A.to_buffers(A.Encoded(arrays, codec, (), ()))
-    return transport.Payload(A.codec_name(codec), buffers), is_finite
+    kind = self.devices.programs_of(own.fragment).selection.kind
+    return transport.Payload(kind or A.codec_name(codec), buffers), is_finite
 
   def forget(self, capture: m.CaptureId) -> None:
     """Drops a capture that is merged, or that no round can merge any more."""

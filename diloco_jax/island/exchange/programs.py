@@ -6,6 +6,7 @@ read the names, and every group can travel between the hosts of an island.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+import dataclasses
 import functools
 import math
 from typing import NamedTuple
@@ -14,12 +15,15 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding
 from jax.sharding import Sharding
+from jax.typing import ArrayLike
 import numpy as np
 
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import exchange
 from diloco_jax.algorithm import quantize
+from diloco_jax.algorithm.uploads import Selection
+from diloco_jax.algorithm.uploads import Uploads
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
@@ -53,7 +57,7 @@ def group[T](kind: str, arrays: Iterable[T]) -> dict[str, T]:
   return {f'{kind}{k:09d}': x for k, x in enumerate(arrays)}
 
 
-def _replicated(given: Sharding) -> Sharding:
+def replicated(given: Sharding) -> Sharding:
   is_named = isinstance(given, NamedSharding)
   return given.update(spec=jax.P()) if is_named else given  # type: ignore[attr-defined]
 
@@ -81,11 +85,22 @@ class Design(NamedTuple):
     download: The codec of broadcasts.
     is_simulated: Whether the syncer takes each message from the devices. Every device
       then has all of it and its norm, and the anchors lie as the parameters do.
+    uploads: What each island uploads, if the run has an upload filter.
   """
 
   arithmetic: exchange.Arithmetic
   download: str | A.Codec = 'f32'
   is_simulated: bool = False
+  uploads: Uploads | None = None
+
+  def of(self, fragment: int, island: int) -> 'Design':
+    """Returns the design with the selection of one island."""
+    if self.uploads is None:
+      return self
+    selection = self.uploads.selection(fragment, island)
+    return self._replace(
+      arithmetic=dataclasses.replace(self.arithmetic, selection=selection)
+    )
 
 
 class Programs:
@@ -108,7 +123,7 @@ class Programs:
       names,
     )
     self._params = params
-    self._whole = _replicated(params[0].sharding)
+    self._whole = replicated(params[0].sharding)
     self.shapes = self._shapes(params)
     self._where = jax.tree.map(lambda x: x.sharding, self.shapes)
     own, local = self._shardings, tuple(x.sharding for x in params)
@@ -130,7 +145,7 @@ class Programs:
     self.receive = {
       is_copy: jax.jit(
         self._receive,
-        static_argnums=3,
+        static_argnums=4,
         donate_argnums=(0, 1) if is_copy else 0,
         keep_unused=True,
         out_shardings=(local, self._where[RULE], self._whole),
@@ -166,12 +181,17 @@ class Programs:
       where = self._whole if name is None else tensors[name].sharding
       return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
 
-    def encoded(codec: str | A.Codec) -> Iterator[PyTree]:
+    def encoded(codec: str | A.Codec, specs: Shapes) -> Iterator[PyTree]:
       """An array of its tensor's shape lies as that does, where its rows do not divide."""
-      for x in values:
+      for name, x in sorted(specs.items()):
         for shape, dtype in A.encoded_spec({'': x}, codec):
-          is_alike = shape == x.shape and not design.is_simulated
-          yield spread(shape, dtype, x.sharding if is_alike else self._whole)
+          is_alike = name in tensors and shape == tensors[name].shape
+          is_alike &= not design.is_simulated
+          yield spread(
+            shape, dtype, tensors[name].sharding if is_alike else self._whole
+          )
+
+    self._message = self._arithmetic.selection.specs(tensors)
 
     found = {
       kind: [like_a_tensor(*x) for x in state.items()]
@@ -180,10 +200,14 @@ class Programs:
       ANCHOR: values,
       NEW: values,
       DELTA: values if self._arithmetic.reads_delta else [],
-      WIRE: [*encoded(upload)],
-      BROADCAST: [*encoded(design.download)],
+      WIRE: [*encoded(upload, self._message)],
+      BROADCAST: [*encoded(design.download, tensors)],
       CHECKS: [jax.ShapeDtypeStruct((2,), np.float32, sharding=self._whole)],
     }
+    if (
+      design.uploads
+    ):  # Every host can then place it without knowing the island.
+      found[CODEC] = [x.update(sharding=self._whole) for x in found[CODEC]]
     return {kind: group(kind, x) for kind, x in found.items()}
 
   def _tensors(
@@ -195,9 +219,13 @@ class Programs:
   def _group(self, kind: str, tensors: Mapping[str, jax.Array]) -> Group:
     return group(kind, (tensors[x] for x in sorted(tensors)))
 
-  def encoded(self, arrays: Group, codec: str | A.Codec) -> A.Encoded:
-    shapes = tuple(x.shape for x in self.shapes[NEW].values())
-    return A.Encoded(tuple(arrays.values()), codec, self._names, shapes)
+  def message(self, arrays: Group) -> A.Encoded:
+    """Returns a group of the kind WIRE with its names and shapes."""
+    return _encoded(arrays, self._arithmetic.upload, self._message)
+
+  @property
+  def selection(self) -> Selection:
+    return self._arithmetic.selection
 
   def _rule_state(self, arrays: Group) -> PyTree:
     like = jax.eval_shape(
@@ -211,19 +239,24 @@ class Programs:
     ]
     return jax.tree.unflatten(jax.tree.structure(like), leaves)
 
-  def _start(self, anchor: Group) -> Groups:
-    found = _initial_states(self._arithmetic, self._tensors(anchor))
+  def _start(self, anchor: Group, island: jax.Array) -> Groups:
+    found = _initial_states(self._arithmetic, self._tensors(anchor), island)
     return {kind: group(kind, x.values()) for kind, x in found.items()}
 
-  def _send(self, local: tuple[jax.Array, ...], given: Groups) -> Groups:
+  def _send(
+    self, local: tuple[jax.Array, ...], given: Groups, island: jax.Array
+  ) -> Groups:
     where = tuple(self._where[NEW].values())
     anchor = self._tensors(given[ANCHOR])
-    keys = sorted(compress.initial_state(anchor, self._arithmetic.upload))
+    keys = sorted(
+      compress.initial_state(self._message, self._arithmetic.upload)
+    )
     sent = self._arithmetic.send(
       anchor,
       self._tensors(jax.lax.with_sharding_constraint(local, where)),
       self._rule_state(given[RULE]),
       dict(zip(keys, given[CODEC].values(), strict=True)),
+      island,
     )
     encoded, squares = sent.encoded, jnp.float32(0)
     if self._design.is_simulated:
@@ -241,8 +274,9 @@ class Programs:
     }
 
   def _decode(self, arrays: Group) -> Group:
+    specs = self._tensors(self.shapes[NEW])
     return self._group(
-      NEW, A.decode(self.encoded(arrays, self._design.download))
+      NEW, A.decode(_encoded(arrays, self._design.download, specs))
     )
 
   def _repeat(self, local: tuple[jax.Array, ...], anchor: Group) -> Group:
@@ -259,21 +293,28 @@ class Programs:
     return jax.tree.map(jnp.copy, A.adopt_overwrite(local, tuple(new.values())))
 
   def _receive(
-    self, local: tuple[jax.Array, ...], kept: Group, given: Groups, adopt: str
+    self,
+    local: tuple[jax.Array, ...],
+    kept: Group,
+    given: Groups,
+    island: jax.Array,
+    adopt: str,
   ) -> tuple[tuple[jax.Array, ...], Group, jax.Array]:
     """Applies the rule, or else the built-in adoption that `adopt` names."""
     arithmetic, included = self._arithmetic, None
     if given[WIRE]:
-      encoded = self.encoded(given[WIRE], arithmetic.upload)
+      encoded = self.message(given[WIRE])
       included = exchange.Sent(
         encoded, self._tensors(given[DELTA]), {}, jnp.bool_(True)
       )
     state = self._rule_state(kept)
     if adopt != BY_RULE:
-      arithmetic = exchange.Arithmetic(adopt, arithmetic.alpha)
+      arithmetic = exchange.Arithmetic(
+        adopt, arithmetic.alpha, selection=self.selection
+      )
     anchor, new = self._tensors(given[ANCHOR]), self._tensors(given[NEW])
     adopted, state, has_worked = arithmetic.receive(
-      self._tensors(local), anchor, new, state, included
+      self._tensors(local), anchor, new, state, included, island
     )
     return (
       tuple(adopted[x] for x in self._names),
@@ -296,10 +337,12 @@ class Programs:
     self, *, encodes: bool, offloads: bool
   ) -> Iterator[jax.stages.Lowered]:
     """Yields the programs of a period, in which a broadcast may arrive encoded."""
-    shapes, local = self.shapes, self._params
+    shapes, local, island = self.shapes, self._params, np.int32(0)
     if shapes[RULE] or shapes[CODEC]:
-      yield self.start.lower(shapes[ANCHOR])
-    yield self.send.lower(local, {x: shapes[x] for x in (ANCHOR, RULE, CODEC)})
+      yield self.start.lower(shapes[ANCHOR], island)
+    yield self.send.lower(
+      local, {x: shapes[x] for x in (ANCHOR, RULE, CODEC)}, island
+    )
     if encodes and self._design.download != 'f32':
       yield self.decode.lower(shapes[BROADCAST])
     if encodes and A.quantizes(self._design.download):
@@ -308,17 +351,26 @@ class Programs:
     if needed := self.needs(BY_RULE):
       receive = self.receive[offloads and bool(shapes[RULE])]
       given = {x: shapes[x] if x in (NEW, *needed) else {} for x in MERGE}
-      yield receive.lower(local, shapes[RULE], given, BY_RULE)
+      yield receive.lower(local, shapes[RULE], given, island, BY_RULE)
       if given[WIRE]:
         yield receive.lower(
-          local, shapes[RULE], given | {WIRE: {}, DELTA: {}}, BY_RULE
+          local, shapes[RULE], given | {WIRE: {}, DELTA: {}}, island, BY_RULE
         )
 
 
-def _initial_states(arithmetic: exchange.Arithmetic, anchor: PyTree) -> Groups:
-  codec = compress.initial_state(anchor, arithmetic.upload)
+def _encoded(arrays: Group, codec: str | A.Codec, specs: Shapes) -> A.Encoded:
+  names = tuple(sorted(specs))
+  shapes = tuple(specs[x].shape for x in names)
+  return A.Encoded(tuple(arrays.values()), codec, names, shapes)
+
+
+def _initial_states(
+  arithmetic: exchange.Arithmetic, anchor: PyTree, island: ArrayLike = 0
+) -> Groups:
+  message = arithmetic.selection.packed(anchor)
+  codec = compress.initial_state(message, arithmetic.upload, island)
   return {
-    RULE: named.named({STATE: arithmetic.rule.init(anchor)}),
+    RULE: named.named({STATE: arithmetic.rule.init(anchor, island)}),
     CODEC: {f'{STATE}/{k}': codec[k] for k in sorted(codec)},
   }
 
@@ -348,6 +400,6 @@ def of(design: Design, params: Shapes) -> Programs:
   """Returns the programs for a fragment's shapes and shardings."""
   names = tuple(sorted(params))
   shapes = tuple(params[x] for x in names)
-  if design.arithmetic.own_rule is not None:
+  if design.arithmetic.own_rule is not None or design.uploads:
     return Programs(design, names, shapes)
   return _shared(design, tuple(group('', names)), shapes)

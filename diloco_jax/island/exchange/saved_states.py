@@ -6,7 +6,6 @@ import functools
 import jax
 
 from diloco_jax import algorithm as A
-from diloco_jax.algorithm.exchange import Arithmetic
 from diloco_jax.island.exchange import programs
 from diloco_jax.island.exchange.devices import Devices
 from diloco_jax.island.exchange.records import Fragment
@@ -17,10 +16,13 @@ from diloco_jax.telemetry import logs
 
 
 class SavedStates:
-  """Converts the states of all fragments."""
+  """Converts the states of all fragments of one island."""
 
-  def __init__(self, partition: A.Partition, arithmetic: Arithmetic) -> None:
-    self._partition, self._arithmetic = partition, arithmetic
+  def __init__(
+    self, partition: A.Partition, design: programs.Design, island: int
+  ) -> None:
+    self._partition, self._design, self._island = partition, design, island
+    self._arithmetic = design.arithmetic
     self._shapes = functools.cache(self._find_shapes)
 
   def _prefix(self, fragment: int, kind: str) -> str:
@@ -32,7 +34,9 @@ class SavedStates:
   def _find_shapes(self, fragment: int) -> dict[str, programs.Shapes]:
     """Returns the arrays of each kind of state in order, by their stored names."""
     specs = dict(self._partition.specs(fragment))
-    found = programs.states(self._arithmetic, specs)
+    found = programs.states(
+      self._design.of(fragment, self._island).arithmetic, specs
+    )
     return {
       kind: {
         self._prefix(fragment, kind) + path.removeprefix(programs.STATE): x

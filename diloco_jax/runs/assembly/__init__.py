@@ -37,6 +37,7 @@ from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.reader import Reader
+from diloco_jax.runs.method import as_written
 from diloco_jax.runs.method import callbacks
 from diloco_jax.runs.method import method_warnings
 from diloco_jax.runs.method import methods
@@ -167,7 +168,7 @@ def check_extensions(run: RunConfig, shapes: PyTree) -> None:
   planned = layout(run, shapes)
   methods.check(planned.run, planned.partition)
   outer_rows.check(planned.run, planned.partition)
-  method_warnings.warn_of_rebasing(run)
+  as_written.check_rule(run, methods.island_rule(run))
   callbacks.load(run)
 
 
@@ -264,6 +265,7 @@ def make_trainer(
     and not run.migrated.fixed_references,
     has_loaded_state=bool(run.init_from) and run.migrated.loads_model_state,
     chooses_bf16=not (inner.muon_bf16 or 'inner.muon_bf16' in run.given),
+    islands=run.starting_islands,
   )
   trainer.samples_rows = run.migrated.samples_rows
   placed.append(trainer.frozen_shapes)
@@ -420,6 +422,7 @@ def make_store(
     first_merges=run.branch.merges,
     rows=run.island_rows if is_own else 0,
     watcher=None if settings.shard else watcher,
+    uploads=methods.uploads(run, planned.partition),
   )
 
 

@@ -5,7 +5,6 @@ from diloco_jax.config import schema
 from diloco_jax.config import unused
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import extensions
-from diloco_jax.runs.method import method_warnings
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import logs
 
@@ -16,7 +15,6 @@ def warn(run: RunConfig, task: Task) -> None:
     logs.tell(logs.WARNING, line)
   if hint := recipes.advice(run):
     logs.tell(logs.WARNING, hint)
-  method_warnings.warn_of_shared_noise(run, task)
 
 
 def _task_warnings(run: RunConfig, task: Task) -> list[str]:

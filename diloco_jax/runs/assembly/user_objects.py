@@ -47,6 +47,7 @@ _ARGUMENTS = {
   'sync.upload': 'upload',
   'sync.download': 'download',
   'sync.island_rule': 'island_rule',
+  'sync.upload_filter': 'upload_filter',
   'metrics.callback': 'callback',
 }
 # These apply to any optimizer. The rest of their sections are its options.
@@ -56,6 +57,7 @@ _ALWAYS_USED = (
   'inner.bf16',
   'inner.rewarm',
   'inner.relative_state',
+  'inner.shared_noise',
 )
 
 

@@ -52,6 +52,7 @@ from diloco_jax.runs.identity import opening as opening_lib
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity.opening import Opening
 from diloco_jax.runs.identity.work import Work
+from diloco_jax.runs.method import as_written
 from diloco_jax.runs.monitoring import tracking
 from diloco_jax.runs.saved_models import best_model
 from diloco_jax.runs.saved_models import branch_start
@@ -199,6 +200,7 @@ def check(
     *(functools.partial(x, planned.run) for x in own_checks),
     lambda: warm_start.check(run, task, whole, workdir),
     lambda: assembly.check_extensions(planned.run, shapes),
+    lambda: as_written.check_noise(planned.run, task, shapes),
     lambda: tracking.check(run),
   ]
   if not starts_afresh:

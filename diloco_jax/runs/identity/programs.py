@@ -63,23 +63,32 @@ def _inner_step(run: RunConfig, task: Task) -> str:
   tx = trainer.optimizer.transformation(on_island=False, is_portable=True)
 
   def step(
-    params: PyTree, gradient: PyTree, index: jax.Array, x: jax.Array
+    params: PyTree,
+    gradient: PyTree,
+    index: jax.Array,
+    x: jax.Array,
+    island: jax.Array,
   ) -> PyTree:
     known = {'rate': x[0], 'index': index, 'value': x[1], 'progress': x[2]}
     state = tx.init(params)
-    return state, tx.update(gradient, state, params, **known)
+    return state, tx.update(gradient, state, params, **known, island=island)
 
   shapes = trainer.param_shapes
   return traces.digest(
-    step, shapes, shapes, np.int32(0), np.zeros(3, np.float32)
+    step, shapes, shapes, np.int32(0), np.zeros(3, np.float32), np.int32(0)
   )
 
 
 def _exchange(run: RunConfig, task: Task, setting: str) -> str:
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   run = planned.run
+  if setting == 'sync.upload_filter':
+    chosen = methods.uploads(run, planned.partition)
+    return chosen.digest if chosen else ''
 
-  def apply(x: PyTree, others: Sequence[PyTree], weights: jax.Array) -> PyTree:
+  def apply(
+    x: PyTree, others: Sequence[PyTree], weights: jax.Array, island: jax.Array
+  ) -> PyTree:
     if setting == 'outer.rule':
       tx = methods.outer_optimizer(run, task)
       given = algorithm.Contributions(
@@ -101,21 +110,23 @@ def _exchange(run: RunConfig, task: Task, setting: str) -> str:
       rule = methods.checked_rule(run)
       assert rule is not None
       merged = Merged(x, others[0], weights[0] > 0, others[1], others[2])
-      return rule.send(x, rule.init(x)), rule.receive(
-        others[3], merged, rule.init(x)
+      return rule.send(x, rule.init(x, island), island), rule.receive(
+        others[3], merged, rule.init(x, island), island
       )
     codec = {'sync.upload': methods.upload, 'sync.download': methods.download}[
       setting
     ](run)
     encoded, state = compress.encode_with_state(
-      x, codec, compress.initial_state(x, codec)
+      x, codec, compress.initial_state(x, codec, island), island
     )
     return compress.decode(encoded), encoded.arrays, state
 
   count = max(4, run.places if setting == 'sync.merge' else 0)
   specs = map(planned.partition.specs, range(run.sync.fragments))
   weights = np.ones(count, np.float32)
-  found = [traces.digest(apply, x, [x] * count, weights) for x in specs]
+  found = [
+    traces.digest(apply, x, [x] * count, weights, np.int32(0)) for x in specs
+  ]
   return ' '.join(dict.fromkeys(found))
 
 

@@ -38,7 +38,7 @@ def of(
   is_simulated: bool = False,
 ) -> Sizes:
   """Returns the sizes, given the shapes and shardings of the parameters."""
-  design = layout.design(run)._replace(is_simulated=is_simulated)
+  design = layout.design(run, partition)._replace(is_simulated=is_simulated)
   fragments = (partition.take(params, p) for p in range(len(partition.sizes)))
   made = [programs.of(design, x) for x in fragments]
   each = [
@@ -70,6 +70,6 @@ def of(
 
 def saved_bytes(run: RunConfig, partition: A.Partition) -> int:
   """Returns the size of an island's states, on all of its devices together."""
-  arithmetic = layout.design(run).arithmetic
+  arithmetic = layout.design(run, partition).arithmetic
   every = (dict(partition.specs(p)) for p in range(len(partition.sizes)))
   return sharding.whole_bytes([programs.states(arithmetic, x) for x in every])

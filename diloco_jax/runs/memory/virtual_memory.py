@@ -95,7 +95,7 @@ def _syncer(planned: Layout, count: int, *, is_resident: bool) -> Parts:
   every = [partition.specs(p) for p in range(len(partition.sizes))]
   tx, largest = methods.outer_optimizer(run), max(partition.sizes)
   wire = 4 * largest
-  if is_resident:
+  if is_resident and not run.sync.upload_filter:  # That decodes them all.
     count = min(count, device_merge.stack_rows(largest))
     fragment = partition.sizes.index(largest)
     wire = methods.wire_bytes(partition, fragment, methods.upload(run))

@@ -52,7 +52,9 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
 
 
 def design(
-  run: RunConfig, island_rule: A.IslandRule | None = None
+  run: RunConfig,
+  partition: A.Partition,
+  island_rule: A.IslandRule | None = None,
 ) -> programs.Design:
   """Returns the run's rule and codecs. `island_rule` replaces the config's."""
   sync = run.sync
@@ -62,8 +64,10 @@ def design(
     methods.upload(run),
     sync.error_decay if sync.error_feedback else None,
     methods.island_rule(run) if island_rule is None else island_rule,
+    run.starting_islands,
   )
-  return programs.Design(arithmetic, methods.download(run))
+  uploads = methods.uploads(run, partition)
+  return programs.Design(arithmetic, methods.download(run), uploads=uploads)
 
 
 def make_boundary(
@@ -91,7 +95,7 @@ def make_boundary(
     sharding.check_offload(devices)
   return Boundary(
     planned.partition,
-    design(run, island_rule),
+    design(run, planned.partition, island_rule),
     shardings,
     offloads=run.mesh.offload
     or (offloads and sharding.has_own_memory(devices)),

@@ -8,64 +8,15 @@ import jax
 import optax
 
 from diloco_jax.algorithm.outer_state import CountedState
-from diloco_jax.config import method as method_lib
-from diloco_jax.config import presets
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
-from diloco_jax.protocol import settings
 from diloco_jax.protocol.actions import Origin
 from diloco_jax.protocol.weights import token_weight
 from diloco_jax.pytrees import PyTree
-from diloco_jax.runs.method import methods
 from diloco_jax.telemetry import logs
-from diloco_jax.training import frozen
-from diloco_jax.training import inner_optimizer
-from diloco_jax.training import optimizer_state
-from diloco_jax.training import validation
 
 _PARTS = ('outer.rule', 'sync.merge', user_code.ISLAND_RULE)
 _SLACK = 2  # Equal islands can exceed the expected merges by this number.
-
-
-def warn_of_rebasing(run: RunConfig) -> None:
-  """Warns if the preset has chosen the adoption for a rule with only `send`."""
-  if run.sync.adopt != settings.REBASE or 'sync.adopt' in run.given:
-    return
-  rule = methods.island_rule(run)
-  if rule is not None and rule.send and not rule.receive:
-    logs.tell(
-      logs.WARNING,
-      "the preset's sync.adopt=rebase keeps the difference between a"
-      " pseudo-gradient and your island rule's message in the island's"
-      ' parameters. Set it to rebase if the message approximates the'
-      ' pseudo-gradient, and otherwise to overwrite',
-    )
-
-
-def warn_of_shared_noise(run: RunConfig, task: object) -> None:
-  """Warns if the inner optimizer draws the same random numbers on all islands."""
-  of_task = getattr(task, 'inner_optimizer', None)
-  is_users = of_task is not None or ':' in run.inner.optimizer
-  if not is_users or run.places == 1 or run.preset == presets.DATA_PARALLEL:
-    return
-  try:
-    if method_lib.is_part(run.inner.optimizer):
-      made = methods.inner_optimizer(run)
-    else:
-      made = (of_task or inner_optimizer.inner_optimizer)(run.inner)
-    tx = optax.with_extra_args_support(inner_optimizer.unwrapped(made))
-    params, _ = validation.init_shapes(task, jax.random.key(run.seed))
-    trainable, _ = frozen.split(task, params)
-    is_shared = optimizer_state.draws_shared_noise(tx, trainable)
-  except Exception:  # An island reports what is wrong with the user's code.
-    return
-  if is_shared:
-    logs.tell(
-      logs.WARNING,
-      'the inner optimizer draws random numbers from a key that all islands'
-      ' share, so its noise does not average out. Unless your method needs that,'
-      ' keep a jax.random.key in its state, which each island makes its own',
-    )
 
 
 def _has_schedule(state: PyTree) -> bool:

@@ -21,11 +21,13 @@ from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import contributions
 from diloco_jax.algorithm import slice_labels
 from diloco_jax.algorithm import sparsify
+from diloco_jax.algorithm import uploads as uploads_lib
 from diloco_jax.algorithm.checked_rule import CheckedRule
 from diloco_jax.config import method as method_lib
 from diloco_jax.config import presets
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.user_code import ISLAND_RULE
+from diloco_jax.config.user_code import UPLOAD_FILTER
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.errors import check_all
@@ -142,13 +144,38 @@ def island_rule(run: RunConfig) -> A.IslandRule | None:
   return rule
 
 
+def upload_filter(run: RunConfig) -> uploads_lib.UploadFilter | None:
+  """Returns the function that selects what each island uploads, if there is one."""
+  value = run.sync.upload_filter
+  if not value or run.preset == presets.DATA_PARALLEL:
+    return None
+  return _load(run, UPLOAD_FILTER, value)
+
+
+def uploads(
+  run: RunConfig, partition: A.Partition
+) -> uploads_lib.Uploads | None:
+  """Returns that function's choices."""
+  if (declared := upload_filter(run)) is None:
+    return None
+  with extensions.blamed(UPLOAD_FILTER, run.sync.upload_filter):
+    return uploads_lib.Uploads(declared, partition, run.starting_islands)
+
+
 def checked_rule(
   run: RunConfig, given: A.IslandRule | None = None
 ) -> CheckedRule | None:
   """Returns the given island rule or else the run's, ready to be called."""
   rule = island_rule(run) if given is None else given
-  return (
-    None if rule is None else CheckedRule(rule, run.sync.adopt, run.sync.alpha)
+  if rule is None:
+    return None
+  return CheckedRule(rule, run.sync.adopt, run.sync.alpha, run.starting_islands)
+
+
+def _encoded_bytes(specs: Specs, codec: str | A.Codec) -> int:
+  return sum(
+    math.prod(shape) * np.dtype(dtype).itemsize
+    for shape, dtype in A.encoded_spec(specs, codec)
   )
 
 
@@ -156,27 +183,46 @@ def wire_bytes(
   partition: A.Partition, fragment: int, codec: str | A.Codec
 ) -> int:
   """Returns the size of an encoded fragment."""
-  return sum(
-    math.prod(shape) * np.dtype(dtype).itemsize
-    for shape, dtype in A.encoded_spec(partition.specs(fragment), codec)
-  )
+  return _encoded_bytes(partition.specs(fragment), codec)
+
+
+def _messages(run: RunConfig, partition: A.Partition) -> list[list[Specs]]:
+  """Returns the tensors of each fragment's message, for each island that differs."""
+  whole: list[Specs] = [partition.specs(p) for p in range(len(partition.sizes))]
+  if (chosen := uploads(run, partition)) is None:
+    return [whole]
+  return [
+    [chosen.selection(p, k).specs(x) for p, x in enumerate(whole)]
+    for k in range(chosen.islands)
+  ]
+
+
+def upload_bytes(run: RunConfig, partition: A.Partition) -> list[list[int]]:
+  """Returns the size of each fragment's message, for each island that differs."""
+  codec = upload(run)
+  return [
+    [_encoded_bytes(x, codec) for x in own] for own in _messages(run, partition)
+  ]
 
 
 def check(run: RunConfig, partition: A.Partition) -> None:
   """Raises UserError if the user's functions do not fit these fragments."""
   fragments = [partition.specs(p) for p in range(len(partition.sizes))]
+  if chosen := uploads(run, partition):
+    extensions.blamed(UPLOAD_FILTER, run.sync.upload_filter)(chosen.check)()
+  messages = [x for own in _messages(run, partition) for x in own]
   checks = (
-    (_check_optimizer, 'outer.rule', run.outer.rule),
-    (_check_merge, 'sync.merge', run.sync.merge),
-    (_check_codec, 'sync.upload', run.sync.upload),
-    (_check_codec, 'sync.download', run.sync.download),
-    (_check_island_rule, ISLAND_RULE, run.sync.island_rule),
+    (_check_optimizer, 'outer.rule', run.outer.rule, fragments),
+    (_check_merge, 'sync.merge', run.sync.merge, fragments),
+    (_check_codec, 'sync.upload', run.sync.upload, messages),
+    (_check_codec, 'sync.download', run.sync.download, fragments),
+    (_check_island_rule, ISLAND_RULE, run.sync.island_rule, fragments),
   )
   check_all(
     functools.partial(
-      extensions.blamed(setting, value)(one), setting, value, run, fragments
+      extensions.blamed(setting, value)(one), setting, value, run, specs
     )
-    for one, setting, value in checks
+    for one, setting, value, specs in checks
     if extensions.is_path(value)
   )
 
@@ -194,7 +240,9 @@ def inner_optimizer(run: RunConfig) -> PyTree:
 def _load(run: RunConfig, setting: str, value: str) -> Callable[..., PyTree]:
   if method_lib.is_part(value):
     found: Callable[..., PyTree] = part(run, setting)
-    return found if setting == 'sync.merge' else lambda _: found
+    return (
+      found if setting in ('sync.merge', UPLOAD_FILTER) else lambda _: found
+    )
   return extensions.load(setting, value)
 
 
@@ -207,7 +255,8 @@ def _codec(run: RunConfig, setting: str, value: str) -> str | A.Codec:
     return value
   with extensions.blamed(setting, value):
     if method_lib.is_part(value):
-      return compress.as_codec(part(run, setting))
+      made = compress.as_codec(part(run, setting))
+      return compress.for_islands(made, run.starting_islands)
     codec = _load(run, setting, value)()
   if not all(callable(getattr(codec, x, None)) for x in ('encode', 'decode')):
     got = f'a result of type {type(codec).__name__}'
@@ -215,7 +264,7 @@ def _codec(run: RunConfig, setting: str, value: str) -> str | A.Codec:
     raise _error(setting, value, got, expected)
   # Payloads carry this name, which is compared and never looked up.
   name = f'custom-{hashlib.sha256(value.encode()).hexdigest()[:16]}'
-  return A.custom_codec(name, codec)
+  return A.custom_codec(name, codec, run.starting_islands)
 
 
 def _described(leaf: PyTree) -> str:

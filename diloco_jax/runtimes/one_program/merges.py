@@ -4,7 +4,7 @@ The host knows whose turn it is, and enqueues only those programs. So none has a
 branch, at which the host of a GPU would wait for the devices.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 import functools
 from typing import NamedTuple
 
@@ -53,21 +53,16 @@ class Merges:
     layout: algorithm.Partition,
     shapes: PyTree,
     replicated: jax.NamedSharding,
+    due: Sequence[bool] | None = None,
   ):
-    self._method, self._layout = method, layout
+    """`due` says whether all fragments merge after each step, in place of turns."""
+    self._method, self._layout, self._due = method, layout, due
     self._inputs_of = jax.jit(self._inputs, static_argnums=0)
     self._value_of = jax.jit(self._value, static_argnums=0)
-    zero = jnp.float32(0)
-    extra = {
-      'rate': zero,
-      'index': jnp.int32(0),
-      'progress': zero,
-      'value': zero,
-    }
-    self._copies = method.copies(shapes.state.global_params, extra)
+    self._copies = method.copies(shapes.state.global_params, {'rate': 0.0})
     small = jax.tree.map(
       lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=replicated),
-      (jax.eval_shape(no_outcomes, shapes.state), np.zeros(2, np.int32)),
+      (jax.eval_shape(no_outcomes, shapes.state), np.zeros(3, np.int32)),
     )
     self.updates = {
       event: partial_update.PartialUpdate(
@@ -79,12 +74,14 @@ class Merges:
   def _apply(self, event: transformation.Event, operands: PyTree) -> PyTree:
     carry, outcomes, arguments = operands
     # The fragment's number is an argument, so that programs can be shared.
-    drain, row = arguments
+    drain, row, is_asked = arguments
     before = carry.state
     present = jnp.ones(before.skipped.shape, bool)
     step = transformation.Step(
       before.step, present, is_masked=True, drain=drain > 0, is_scheduled=True
     )
+    if self._due is not None:
+      step = step._replace(due=jnp.full(self._method.fragments, is_asked > 0))
     params, state = self._method.exchange(
       self._layout, [event], step, carry.params, before, self._copies
     )
@@ -117,11 +114,22 @@ class Merges:
     described = map(tpu_compiler.describe, self._compiled.values())
     return max(x.temporary_bytes for x in described)
 
+  def _is_asked(self, step: int) -> bool:
+    return self._due is not None and step > 0 and bool(self._due[step - 1])
+
+  def _has_turn(self, event: transformation.Event, step: int) -> bool:
+    if self._due is None:
+      return bool(self._method.has_turn(event, step))
+    has_arrived = not event.is_merge and self._is_asked(
+      step - self._method.overlap
+    )
+    return has_arrived or self._is_asked(step)
+
   def run(
     self, carry: PyTree, outcomes: Outcomes, step: int, *, drain: bool
   ) -> tuple[PyTree, Outcomes]:
     """Enqueues what is due after a step, or everything, and donates the arrays."""
-    due = [x for x in self.updates if drain or self._method.has_turn(x, step)]
+    due = [x for x in self.updates if drain or self._has_turn(x, step)]
     if not due:
       return carry, outcomes
     leaves, structure = jax.tree.flatten((carry, outcomes))
@@ -139,7 +147,9 @@ class Merges:
     for event in due:
       report = self.on_merge if event.is_merge else None
       inputs = look(self._inputs_of, event.fragment) if report else ()
-      leaves[-1] = np.array([drain, event.fragment], np.int32)
+      leaves[-1] = np.array(
+        [drain, event.fragment, self._is_asked(step)], np.int32
+      )
       self.updates[event].run(self._compiled[event], leaves)
       wait_on_cpu()
       if report:

@@ -1,5 +1,6 @@
 """Builds the transformation that a config describes."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
@@ -13,6 +14,7 @@ from diloco_jax.algorithm import pseudogradient
 from diloco_jax.algorithm import transformation
 from diloco_jax.algorithm.island_axis import Tensors
 from diloco_jax.algorithm.outer_state import CountedState
+from diloco_jax.config import method as method_lib
 from diloco_jax.config import one_program
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.pytrees import PyTree
@@ -118,8 +120,15 @@ def make(
     split=sync.split,
     tensors=sync.tensors,
     island_rule=rule,
+    upload_filter=methods.upload_filter(run),
+    islands=run.island_count,
     steps=run.steps,
   )
+
+
+def due(run: RunConfig) -> Sequence[bool] | None:
+  """Returns whether a merge follows each step, if the run's method decides that."""
+  return method_lib.made(run).due if run.method and not run.is_rigid else None
 
 
 def global_model(

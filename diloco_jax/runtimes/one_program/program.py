@@ -349,7 +349,11 @@ class Program:
   def merges(self) -> merges_lib.Merges:
     """The programs that run between two inner steps."""
     return merges_lib.Merges(
-      self._method, self.layout, self.shapes, self._replicated
+      self._method,
+      self.layout,
+      self.shapes,
+      self._replicated,
+      method.due(self.run),
     )
 
   def step(

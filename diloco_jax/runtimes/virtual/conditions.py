@@ -118,6 +118,10 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
     download_ratio=_ratio(partition, methods.download(run)),
     whole_ratio=0.5 if run.sync.download == 'bf16' else 1.0,
   )
+  if run.sync.upload_filter:
+    sizes = methods.upload_bytes(run, partition)
+    values = tuple(tuple(x / _VALUE_BYTES for x in own) for own in sizes)
+    network = dataclasses.replace(network, upload_sizes=values)
   compute = calm.compute
   own = [overrides.of_island(run, k).launch for k in range(run.places)]
   if run.preset == presets.DATA_PARALLEL:

@@ -221,16 +221,20 @@ class Contents:
       self.placement.has_exchange,
     )
     if (key := (run, trainer)) not in self._boundaries:
-      design = layout.design(run)._replace(is_simulated=is_resident)
+      design = layout.design(run, partition)._replace(is_simulated=is_resident)
       is_full = self.placement.reason == virtual_memory.TOO_LARGE
       has_memory = sharding.has_own_memory(trainer.mesh.devices.flat)
       offloads = run.mesh.offload or (is_full and has_memory)
       self._boundaries[key] = Boundary(
         partition, design, trainer.param_shardings, offloads=offloads
       )
-    if is_resident:
-      return exchange.Resident(partition, self._boundaries[key])
-    return assembly.make_fragments(self._planned, self._boundaries[key])
+    made = (
+      exchange.Resident(partition, self._boundaries[key])
+      if is_resident
+      else assembly.make_fragments(self._planned, self._boundaries[key])
+    )
+    made.assign(index)
+    return made
 
   def _last_known_state(self) -> PyTree:
     """Returns the model state with which a newcomer starts if no peer sends one."""

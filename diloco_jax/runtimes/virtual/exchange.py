@@ -14,7 +14,6 @@ from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import xxhash
 
 from diloco_jax import algorithm as A
@@ -126,7 +125,7 @@ class Resident(Exchange):
     self._expected: dict[int, Capture] = {}
 
   def _shardings(self, fragment: int) -> dict[str, jax.sharding.Sharding]:
-    shapes = self.devices.boundary.programs[fragment].shapes[programs.NEW]
+    shapes = self.devices.programs_of(fragment).shapes[programs.NEW]
     names = sorted(self.partition.names[fragment])
     return {k: x.sharding for k, x in zip(names, shapes.values(), strict=True)}
 
@@ -157,11 +156,9 @@ class Resident(Exchange):
   def delta(self, capture: m.CaptureId) -> tuple[Contribution, bool]:
     own = self.captures[capture]
     (checks,) = own.held[programs.CHECKS].arrays.values()
-    made = self.devices.boundary.programs[own.fragment]
-    encoded = made.encoded(
-      own.held[programs.WIRE].arrays, self._arithmetic.upload
-    )
-    return Contribution(encoded, checks), self._is_finite(own)
+    made = self.devices.programs_of(own.fragment)
+    encoded = made.message(own.held[programs.WIRE].arrays)
+    return Contribution(encoded, checks, made.selection), self._is_finite(own)
 
   # Receiving.
 
@@ -234,7 +231,7 @@ class ResidentSyncer(ArraySyncer):
   def inspect(self, fragment: int, value: Contribution) -> tuple[str, float]:
     if not (value.is_healthy and math.isfinite(value.norm)):
       return 'nonfinite', 0.0
-    return '', min(value.norm, float(np.finfo(np.float32).max))
+    return '', self.store.guarded_norm(fragment, value, value.norm)
 
   def merge(self, action: a.Merge, values: Sequence[PyTree]) -> Theta:
     p, store = action.fragment, self.store

@@ -1,5 +1,7 @@
 """Each island draws its own noise from the typed keys of its optimizer."""
 
+import json
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -9,14 +11,16 @@ import pytest
 import diloco_jax
 from diloco_jax import algorithm
 from diloco_jax import methods
+from diloco_jax.algorithm import island_keys
+from diloco_jax.algorithm import keywords
+from diloco_jax.errors import UserError
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runs.method import method_warnings
-from diloco_jax.training import optimizer_state
+from diloco_jax.runs.method import as_written
 from tests.runtimes.virtual import any_task_test
 
 pytestmark = pytest.mark.integration
 
-WARNING = 'a key that all islands share'
+REFUSAL = 'a key that all islands share'
 NOISY = optax.chain(optax.add_noise(1.0, 0.0, key=0), optax.sgd(0.1))
 
 
@@ -35,6 +39,14 @@ def of_own_island(key):
   return jax.random.uniform(own)
 
 
+def of_own_index(grads, key, params=None, *, island):
+  return RAW.update(grads, jax.random.fold_in(key, island))[0], key
+
+
+def from_the_gradient(grads, key, params=None):
+  return RAW.update(grads, jax.random.key(jnp.int32(grads['w'].sum())))[0], key
+
+
 @pytest.mark.parametrize(
   ('tx', 'is_shared'),
   [
@@ -43,19 +55,87 @@ def of_own_island(key):
     (keeping_a_key(jax.random.uniform), True),
     (keeping_a_key(lambda key: 1.0), False),
     (keeping_a_key(of_own_island), False),
+    (RAW._replace(update=of_own_index), False),
+    (RAW._replace(update=from_the_gradient), False),
+    (RAW._replace(update=jax.jit(RAW.update)), True),
+    (optax.chain(NOISY, RAW), True),
+    (optax.MultiSteps(RAW, 2), True),
     (optax.adamw(0.1), False),
   ],
 )
 def test_only_draws_without_the_islands_index_count(tx, is_shared):
-  tx, params = optax.with_extra_args_support(tx), {'w': jnp.zeros((2, 2))}
-  assert optimizer_state.draws_shared_noise(tx, params) == is_shared
+  tx, params = keywords.accepting(tx), {'w': jnp.zeros((2, 2))}
+  assert island_keys.draws_shared_noise(tx, params, 2) == is_shared
 
 
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program', 'threads'])
-def test_each_runtime_warns_once(runtime, capsys):
+def test_each_runtime_refuses_it_until_it_is_declared(runtime):
   task, config = any_task_test.Mean(), any_task_test.config()
-  diloco_jax.run(task, config, runtime, inner_optimizer=RAW)
-  assert capsys.readouterr().err.count(WARNING) == 1
+  with pytest.raises(UserError, match=REFUSAL):
+    diloco_jax.run(task, config, runtime, inner_optimizer=RAW)
+  config.inner.shared_noise = True
+  assert diloco_jax.run(task, config, runtime, inner_optimizer=RAW).summary[
+    'merges'
+  ]
+
+
+def test_the_transformation_does_too():
+  params = jnp.zeros((3, 2))
+  with pytest.raises(ValueError, match=REFUSAL):
+    algorithm.diloco(RAW, optax.sgd(1.0), 2).init(params)
+  algorithm.diloco(RAW, optax.sgd(1.0), 2, shared_noise=True).init(params)
+
+
+def test_a_method_can_declare_it():
+  def make(setup):
+    return methods.Method(
+      RAW, optax.sgd(1.0), 8, settings={'inner.shared_noise': True}
+    )
+
+  task, config = any_task_test.Mean(), any_task_test.config()
+  assert diloco_jax.run(task, config, 'virtual', method=make).summary['merges']
+
+
+SENDING = algorithm.IslandRule(send=lambda delta, _: delta)
+
+
+@pytest.mark.parametrize('adopt', ['rebase', 'overwrite'])
+def test_a_rule_that_only_sends_needs_a_chosen_adoption(adopt):
+  def make(setup, adopt=''):
+    return methods.Method(
+      optax.sgd(0.1), optax.sgd(1.0), 8, island_rule=SENDING, adopt=adopt or None,
+      preset='decoupled_diloco',
+    )  # fmt: skip
+
+  task, config = any_task_test.Mean(), any_task_test.config()
+  for given in {'island_rule': SENDING}, {'method': make}:
+    with pytest.raises(UserError, match=r'sync\.adopt: got rebase'):
+      diloco_jax.run(task, config, 'virtual', **given)
+  config.method_args = {'adopt': adopt}
+  assert diloco_jax.run(task, config, 'virtual', method=make).summary['merges']
+  config = any_task_test.config(**{'sync.adopt': adopt})
+  assert diloco_jax.run(task, config, 'virtual', island_rule=SENDING).summary[
+    'merges'
+  ]
+
+
+def _train(folder, steps):
+  config = any_task_test.config(steps=steps, islands=2)
+  return diloco_jax.run(
+    any_task_test.Mean(), config, 'threads', folder, inner_optimizer=RAW,
+    island_rule=SENDING,
+  ).summary['global_step']  # fmt: skip
+
+
+def test_a_stored_run_resumes_without_either_choice(tmp_path, monkeypatch):
+  with monkeypatch.context() as patch:
+    for name in 'check_rule', 'check_noise':
+      patch.setattr(as_written, name, lambda *_: None)
+    _train(tmp_path, 16)
+  stored = json.loads(RunDir(tmp_path).config.read_text())
+  del stored['config']['migrated']['runs_as_written']
+  RunDir(tmp_path).config.write_text(json.dumps(stored))
+  assert _train(tmp_path, 32) >= 32
 
 
 class Noisy(any_task_test.Mean):
@@ -64,30 +144,11 @@ class Noisy(any_task_test.Mean):
 
 
 @pytest.mark.parametrize(
-  ('settings', 'count'),
-  [({}, 1), ({'islands': 1}, 0), ({'preset': 'data_parallel'}, 0)],
+  'settings', [{'islands': 1}, {'preset': 'data_parallel'}]
 )
-def test_only_several_islands_are_warned(settings, count, capsys):
-  config = diloco_jax.config.default_config()
-  config.update(settings)
-  run = diloco_jax.config.resolve(config)
-  method_warnings.warn_of_shared_noise(run, Noisy())
-  assert capsys.readouterr().err.count(WARNING) == count
-
-
-def test_no_shipped_method_is_warned(capsys):
-  for name in methods.METHODS:
-    config = diloco_jax.config.default_config()
-    config.method = name
-    for runtime in 'virtual', 'one_program':
-      config.launch.runtime = runtime
-      try:
-        run = diloco_jax.config.resolve(config)
-      except diloco_jax.errors.UserError:  # It needs the other runtime.
-        continue
-      method_warnings.warn_of_shared_noise(run, any_task_test.Mean())
-      break
-  assert WARNING not in capsys.readouterr().err
+def test_a_single_island_shares_nothing(settings):
+  config = any_task_test.config(**settings)
+  assert diloco_jax.run(Noisy(), config, 'virtual').summary['status'] == 'ok'
 
 
 class Flat(any_task_test.Mean):
@@ -101,14 +162,13 @@ class Flat(any_task_test.Mean):
 
 
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program', 'threads'])
-def test_the_noise_of_four_islands_averages_out(runtime, capsys):
+def test_the_noise_of_four_islands_averages_out(runtime):
   settings = {'preset': 'diloco', 'outer.lr': 1.0, 'outer.momentum': 0.0}
   config = any_task_test.config(islands=4, steps=8, **settings)
   result = diloco_jax.run(Flat(), config, runtime, inner_optimizer=NOISY)
   of_one_island = 0.1 * 8**0.5
   # The standard error of 2,000 values is 1.6%.
   assert np.std(result.params['w']) == pytest.approx(of_one_island / 2, 0.05)
-  assert WARNING not in capsys.readouterr().err
 
 
 def with_collective(grads, key, params=None):

@@ -36,16 +36,19 @@ def _traced(codec, sharding=None):
   shapes = own.shapes
   groups = device_merge._Group((0,), True), device_merge._Group((1,))
   encoded, factors = (
-    own.encoded(shapes['wire'], codec),
+    own.message(shapes['wire']),
     placed(jnp.zeros((2, 8))),
   )
+  island = placed(jnp.int32(0))
   yield own.send.trace(
-    local, {x: shapes[x] for x in ('anchor', 'rule', 'codec')}
+    local, {x: shapes[x] for x in ('anchor', 'rule', 'codec')}, island
   )
   yield device_merge._combine.trace([encoded] * 8, factors, groups)
   yield exchange._received.trace(tensors, tensors, {}, codec)
   merge = {x: shapes[x] for x in programs.MERGE}
-  yield own.receive[True].trace(local, shapes['rule'], merge, programs.BY_RULE)
+  yield own.receive[True].trace(
+    local, shapes['rule'], merge, island, programs.BY_RULE
+  )
 
 
 @pytest.mark.parametrize('codec', ['bf16', 'int4', 'fp4_e3m0'])

@@ -171,6 +171,7 @@ class ArrayIsland:
     if self.params is None:
       host = self._fragments.assembled(self._start())
       self.params = self.trainer.put(host)
+    self._fragments.assign(start.island)
     self._fragments.is_training = True
     if self._has_peer_state:
       start = dataclasses.replace(start, entry=m.PEER_STATE)

@@ -47,6 +47,8 @@ class NetworkSettings:
   queued: bool = False
   queue_max: float = 0.0  # Float32 values in a queue; 0: no limit.
   upload_ratio: float = 1.0  # The size of a contribution relative to float32.
+  # Under an upload filter, each island's size of each fragment in float32 values.
+  upload_sizes: tuple[tuple[float, ...], ...] = ()
   download_ratio: float = 1.0  # The same for a version sent as a difference.
   links: tuple[LinkSpeed, ...] = ()  # By island, in place of the common link.
   # Each way of the syncer's link, which the queued transfers share; 0: any.
@@ -262,6 +264,8 @@ class Network:
   def _size(self, message: m.Message) -> float:
     """Returns the size of a payload in float32 values."""
     match message:
+      case m.Contribution(fragment=p) if sizes := self.settings.upload_sizes:
+        return sizes[message.island % len(sizes)][p % len(self._sizes)]
       case m.Contribution(fragment=p):
         return self._sizes[p % len(self._sizes)] * self.settings.upload_ratio
       case m.Broadcast(fragment=p, version=new):
