@@ -10,6 +10,7 @@ import pytest
 
 from experiments.benchmarks.gpu import parts
 from experiments.benchmarks.gpu import rows
+from experiments.benchmarks.gpu import trials
 
 ROOT = pathlib.Path(__file__).parents[1]
 pytestmark = pytest.mark.skipif(sys.platform != 'linux', reason='needs Linux')
@@ -68,6 +69,37 @@ def test_every_job(tmp_path, part):
   pytest.importorskip('torch')
   jobs = {x._replace(size='') for x in parts.PARTS[part]}
   assert len(rehearse(tmp_path, [part])) == len(jobs)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_trial_of_the_study(tmp_path):
+  code, output, (row,) = call(tmp_path, 'study')
+  assert code == 0, output
+  assert trials.losses([row]).keys() == {trials.Trial('decoupled_muloco', 0)}
+  assert 0 < row['bits_per_byte'] < 10
+
+
+def test_the_study_brackets_each_rate_and_repeats_the_winners(monkeypatch):
+  monkeypatch.setenv(trials.TRACE_VARIABLE, 'trace.csv')
+  optimum = dict(zip(trials.METHODS, (0, -3, 1, 0), strict=True))
+  found = []
+  while pending := trials.pending(found):
+    trial = pending[0]
+    assert trials.Trial.parse(trial.words) == trial
+    loss = (
+      'nan' if trial.power > 1 else (trial.power - optimum[trial.method]) ** 2
+    )
+    found.append({'part': 'study', 'eval_loss': loss, **trial._asdict()})
+  known = trials.losses(found)
+  assert len(known) == len(found) == 16 + 6 + 4
+  for method, power in optimum.items():
+    winner = trials.Trial(method, power)
+    assert trials.best(method, known) == winner
+    assert {
+      winner._replace(seed=1),
+      winner._replace(pool='spot'),
+    } <= known.keys()
 
 
 @pytest.mark.integration

@@ -334,10 +334,14 @@ SUBCOMMANDS = {
       flag('show', _number(int, 1, 10_000),
            'Print this many training examples, with the supervised part '
            'between ⟦ and ⟧. --out is then optional.'),
+      flags.BooleanFlag(
+        'train_tokenizer', False,
+        'First train a byte-level BPE tokenizer of model.vocab tokens on a '
+        'sample of the text.'),
     ),
     ('config', 'out'), 'Overrides a setting; see train --help.',
     'It reads data.path or data.mixture with data.tokenizer. A run with '
-    'data.path=DIR then needs no source text. If it is interrupted, the same '
+    'data.path=DIR then needs neither of them. If it is interrupted, the same '
     'command resumes it.',
   ),
   'evaluate': Subcommand(
@@ -357,7 +361,8 @@ SUBCOMMANDS = {
     ('workdir',),
     _NAMES_TASK,
     details='It prints the loss in nats, the accuracy, the number of tokens or '
-    'images and, for a causal language model, the perplexity. For a mixture, it '
+    'images and, for a causal language model, the perplexity and the bits per '
+    'byte. For a mixture, it '
     'also prints the loss of each source.',
   ),
   'sample': Subcommand(

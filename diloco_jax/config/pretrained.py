@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 import contextlib
 import dataclasses
+import os
 import pathlib
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -12,6 +13,7 @@ from diloco_jax.config import parent
 from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
+from diloco_jax.data import options
 from diloco_jax.data import provenance
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -94,6 +96,10 @@ def apply(
       return _apply_parent(flat, flags, workdir if recorded else None, warn)
     if workdir is not None and recorded:
       provenance.fall_back_on(RunDir(workdir).provenance)
+    if flat.get('data.tokenizer') == '' and not flat['init_from']:
+      if carried := _carried_tokenizer(flat):
+        # A run keeps its own name for it, wherever the tokens have moved.
+        flat['data.tokenizer'] = str(recorded.get('data.tokenizer', carried))
     _pin_tokenizer(flat, str(recorded.get('data.tokenizer', '')))
     _read_chat_template(flat, str(recorded.get('data.chat_template', '')))
     if not flat['init_from']:
@@ -207,6 +213,20 @@ def stored_settings(folder: pathlib.Path) -> dict[str, object]:
   tree = hub.read_json(folder / hub.CONFIG)['config']
   assert isinstance(tree, dict)
   return serialization.upgraded(tree)
+
+
+def _carried_tokenizer(flat: Mapping[str, Value]) -> str:
+  """Returns the tokenizer of the first source that is a local token folder."""
+  data = options.DataOptions(
+    path=str(flat['data.path']), mixture=str(flat['data.mixture'])
+  )
+  with contextlib.suppress(UserError, OSError):  # Later checks report these.
+    for source in options.sources(data):
+      folder = pathlib.Path(os.path.expanduser(source.options.path))
+      if source.options.path and (folder / options.MANIFEST).is_file():
+        if copy := provenance.tokenizer_copy(folder):
+          return str(folder / copy.name)
+  return ''
 
 
 def _pin_tokenizer(flat: dict[str, Value], recorded: str) -> None:

@@ -23,6 +23,7 @@ from diloco_jax.options import setting
 SOURCE_SETTINGS = ('field', 'eval_path', 'split', 'limit', 'token_dtype')
 # As `eval_path`: nothing is trained on, and no part of a file is split off.
 EVERYTHING = ':all'
+MANIFEST = 'token_manifest.json'  # It marks the output of `tokenize`.
 _CORPUS = 'data.path or data.mixture'
 _TOKEN_DTYPES = ('', 'uint8', 'uint16', 'uint32', 'int32', 'int64')
 
@@ -109,7 +110,7 @@ class DataOptions:
   tokenizer: str = setting(
     '',
     'A sentencepiece or tokenizers file, a Hugging Face model folder, hf:NAME or '
-    '`bytes`. If empty, the tokenizer of init_from, or bytes for text.',
+    '`bytes`. If empty, that of init_from or of a token folder, or else bytes.',
   )
   sequence: int = setting(128, 'Sequence length in tokens.', COUNT)
   batch: int = setting(

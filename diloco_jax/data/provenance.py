@@ -25,7 +25,7 @@ from diloco_jax.host.fs import hub
 BASE_FILES = (hub.CONFIG, hub.GENERATION_CONFIG)
 _PATHS_FILE = 'paths.json'
 _FINGERPRINT_FILE = 'data.json'
-_TOKENIZER_NAMES = ('tokenizer', 'tokenizer.json', 'tokenizer.model')
+TOKENIZER_NAMES = ('tokenizer', 'tokenizer.json', 'tokenizer.model')
 
 
 class Fingerprint(NamedTuple):
@@ -75,12 +75,13 @@ def forget_fingerprint(folder: pathlib.Path) -> None:
   (folder / _FINGERPRINT_FILE).unlink(missing_ok=True)
 
 
-def _copy_tokenizer(folder: pathlib.Path, path: str) -> None:
+def copy_tokenizer(folder: pathlib.Path, path: str) -> None:
+  """Writes the copy that `tokenizer_copy` finds."""
   from diloco_jax.data.text import tokenizer
 
   if tokenizer.is_bytes(path):
     return
-  source, partial = tokenizer.locate(path), folder / 'partial'
+  source, partial = tokenizer.locate(path), folder / '.partial'
   if source.is_dir():
     partial.mkdir(exist_ok=True)
     copy_files(source, partial, tokenizer.DEFINING_FILES)
@@ -107,7 +108,7 @@ def record(
   """
   folder.mkdir(exist_ok=True)
   if tokenizer_path and tokenizer_copy(folder) is None:
-    _copy_tokenizer(folder, tokenizer_path)
+    copy_tokenizer(folder, tokenizer_path)
   if base is not None:
     copy_files(base, folder, BASE_FILES)
   named = [data.path]
@@ -115,8 +116,8 @@ def record(
     own = [x.options for x in options.sources(data)]
     named = [path for x in own for path in (x.path, x.eval_path)]
   paths = {
-    'data': _absolute(data.path),
-    'sources': {path: _absolute(path) for path in named if path},
+    'data': existing(data.path),
+    'sources': {path: existing(path) for path in named if path},
     'tokenizer': tokenizer_path,
   }
   disk.write_atomic(folder / _PATHS_FILE, json.dumps(paths, indent=2) + '\n')
@@ -133,8 +134,8 @@ def copy_files(
 
 
 def tokenizer_copy(folder: pathlib.Path) -> pathlib.Path | None:
-  """Returns the run's copy of its tokenizer, if it has one."""
-  copies = (folder.absolute() / name for name in _TOKENIZER_NAMES)
+  """Returns the tokenizer that a run or a token folder keeps, if any."""
+  copies = (folder.absolute() / name for name in TOKENIZER_NAMES)
   return next((copy for copy in copies if copy.exists()), None)
 
 
@@ -164,7 +165,7 @@ def fall_back_on(folder: pathlib.Path) -> None:
     tokenizer.add_fallback(str(_paths(folder).get('tokenizer')), copy)
 
 
-def _absolute(path: str) -> str:
+def existing(path: str) -> str:
   """Returns the absolute form of a local path or glob that exists, else ''."""
   local = os.path.expanduser(path)
   if os.path.exists(local):
@@ -184,7 +185,7 @@ def located(
   recorded.setdefault(data.path, paths.get('data', ''))
 
   def find(path: str) -> str:
-    return _absolute(str(recorded.get(path, ''))) or path
+    return existing(str(recorded.get(path, ''))) or path
 
   def moved(own: DataOptions) -> DataOptions:
     return dataclasses.replace(

@@ -36,6 +36,7 @@ from diloco_jax.runs.saved_models import model_state
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import scalars
 from diloco_jax.telemetry.event_log import tape
 from diloco_jax.telemetry.logs import duration_text
 from diloco_jax.training import sharding
@@ -82,6 +83,7 @@ class _Meter:
     self._now = now
     self._first = (0.0, 0)  # time and tokens after the first batch
     self._count = 0  # batches
+    self._bytes = 0  # Of the current source's text, if that is known.
     self.tokens = 0
 
   def evaluate(
@@ -94,10 +96,14 @@ class _Meter:
     """Evaluates the sample, calling `between` between any two batches."""
     if state is None:
       state = trainer.state_for(params, between)
-    measured = {
-      name: trainer.evaluate(params, self._batches(sample, between), state)
-      for name, sample in self._sample.samples.items()
-    }
+    measured = {}
+    for name, sample in self._sample.samples.items():
+      before, self._bytes = self.tokens, 0
+      found = trainer.evaluate(params, self._batches(sample, between), state)
+      if self._bytes:
+        nats = found['loss'] * (self.tokens - before)
+        found[scalars.BITS_PER_BYTE] = nats / self._bytes / math.log(2)
+      measured[name] = found
     if not any('loss' in x for x in measured.values()):
       problem = Problem(
         "task.batches('test', None)",
@@ -120,6 +126,7 @@ class _Meter:
       yield batch
       self._count += 1
       self.tokens += validation.batch_tokens(sample.task, batch)
+      self._bytes += held_out.text_bytes(sample.task, batch)
 
   def seconds_for(self, tokens: int) -> float:
     """Returns the time at the rate so far, or 0 while that is unknown.

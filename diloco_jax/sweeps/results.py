@@ -36,6 +36,7 @@ _KEYS = (
 )  # fmt: skip
 _NOT_OF_THE_TASK = {
   'eval_loss', 'eval_loss_reference', scalars.EVAL + scalars.SKIPPED_BATCHES,
+  scalars.EVAL + scalars.BITS_PER_BYTE,
 }  # fmt: skip
 _METRICS_MAX = 4  # In the table and the figures; the CSV files have all.
 _HEAD = (

@@ -187,7 +187,8 @@ def _goal(
   metric: str, maximize: bool | None, target: float | None
 ) -> tuned.Goal:
   """Raises UserError unless the direction of the metric is known and plausible."""
-  usual = {'loss': False, 'accuracy': True}.get(str(metric).rpartition('_')[2])
+  directions = {'loss': False, 'byte': False, 'accuracy': True}
+  usual = directions.get(str(metric).rpartition('_')[2])
   if maximize is None and usual is not None:
     maximize = usual
   if not isinstance(maximize, bool):

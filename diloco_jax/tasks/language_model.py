@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diloco_jax.data.text import mixture
 from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -66,6 +67,17 @@ class LanguageModelTask(TextTask):
     metrics = {'accuracy': hits / count}
     loss, metrics = self._with_routing(total / count, metrics, routing, train)
     return loss, (state, metrics)
+
+  def batch_bytes(self, batch: mixture.Batch) -> int:
+    """Returns the UTF-8 length of the text that a batch predicts, or 0 if unknown."""
+    if self._current_text_data().lacks_tokenizer():
+      return 0
+    targets = batch['tokens'][:, 1:]
+    mask = np.broadcast_to(batch.get('mask', True), targets.shape).astype(bool)
+    if tokenizer.is_bytes(self.data.tokenizer):
+      return int(mask.sum())
+    known = tokenizer.load(self.data.tokenizer)
+    return len(known.decode(targets[mask].tolist()).encode())
 
   def sample(
     self,

@@ -23,6 +23,7 @@ SOURCE_LOSS = 'loss/'  # Followed by the name of a source of a mixture.
 GRAD_NORM, LEARNING_RATE = 'grad_norm', 'learning_rate'
 # It is 1 in a step whose gradient `gradient_limit` has scaled down.
 GRAD_LIMITED = 'grad_limited'
+BITS_PER_BYTE = 'bits_per_byte'
 SKIPPED_BATCHES = 'skipped_batches'  # Held-out ones whose loss is not finite.
 
 

@@ -12,12 +12,14 @@ from diloco_jax.cli import parser
 from diloco_jax.config import conversion
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options
+from diloco_jax.data import provenance
 from diloco_jax.data.options import DataOptions
 from diloco_jax.data.samples import Lease
 from diloco_jax.data.text import examples
 from diloco_jax.data.text import text_data
 from diloco_jax.data.text import token_cache
 from diloco_jax.data.text import tokenizer
+from diloco_jax.data.text import tokenizer_training
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.runs.corpus import preparation
@@ -40,6 +42,7 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
   prepared = []
   for source in options.sources(data):
     folder = str(out.absolute() / source.name)
+    _check_kept_tokenizer(pathlib.Path(folder), data.tokenizer)
     with preparation.progress_bar() as show:
       manifest = token_cache.prepare(
         source.options,
@@ -47,6 +50,8 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
         out=folder,
         progress=show,
       )
+    if provenance.tokenizer_copy(pathlib.Path(folder)) is None:
+      provenance.copy_tokenizer(pathlib.Path(folder), data.tokenizer)
     logs.remark('data', f'data: {manifest.summary}')
     prepared.append((source.options, manifest))
     written.append(source._replace(options=DataOptions(path=folder)))
@@ -60,6 +65,26 @@ def tokenize(run: RunConfig, out: pathlib.Path) -> str:
   return ' '.join(
     f'--config.data.{k}={shlex.quote(str(x))}' for k, x in settings.items()
   )
+
+
+def _check_kept_tokenizer(folder: pathlib.Path, name: str) -> None:
+  kept = provenance.tokenizer_copy(folder)
+  if kept and tokenizer.digest(str(kept)) not in tokenizer.digests(name):
+    got, fix = 'another tokenizer', 'delete it, or choose another folder'
+    raise UserError([Problem(str(kept), got, 'an empty folder', fix)])
+
+
+def _with_trained_tokenizer(run: RunConfig) -> RunConfig:
+  data, flag = _text_options(run), tokenizer_training.FLAG
+  if data.tokenizer or run.init_from or run.branch_from:
+    got = 'a config that already has a tokenizer'
+    expected = 'raw text, and no data.tokenizer, init_from or branch_from'
+    raise UserError([Problem(flag, got, expected, '')])
+  vocab = getattr(run.model, 'vocab', 0)
+  logs.remark('data', f'training a tokenizer of up to {vocab:,} tokens')
+  file = tokenizer_training.train(data, vocab)
+  data = dataclasses.replace(data, tokenizer=str(file))
+  return dataclasses.replace(run, data=data)
 
 
 def show(run: conversion.AnyConfig, count: int) -> Iterator[str]:
@@ -97,6 +122,8 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   if args.out is None and not args.show:
     fix = 'for example --out=tokens, or --show=3'
     raise UserError([Problem('--out', 'nothing', 'a value', fix)])
+  if args.train_tokenizer:
+    run = _with_trained_tokenizer(run)
   for example in show(run, args.show) if args.show else ():
     print(example)  # noqa: T201
   if args.out is not None:

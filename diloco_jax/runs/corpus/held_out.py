@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 import functools
 import itertools
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import jax
 import numpy as np
@@ -16,6 +16,9 @@ from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.telemetry import scalars
 from diloco_jax.training import validation
+
+if TYPE_CHECKING:
+  from diloco_jax.tasks.language_model import LanguageModelTask
 
 # Text is evaluated in batches with at most this many logits on each device,
 # which is 128 MiB in f32, or in single rows if one row has more.
@@ -41,6 +44,13 @@ def text_rows(batch: int, sequence: int, vocab: int, parts: int = 1) -> int:
   each = batch // parts
   most = max(1, min(each, LOGITS_MAX // (sequence * vocab)))
   return parts * next(n for n in range(most, 0, -1) if each % n == 0)
+
+
+def text_bytes(task: Task, batch: PyTree) -> int:
+  """Returns the bytes of the text whose likelihood is the loss, or 0 if unknown."""
+  if built_in.name_of(task) != 'language_model':  # It may have another loss.
+    return 0
+  return cast('LanguageModelTask', task).batch_bytes(batch)
 
 
 def _all_batches(task: Task, parts: int, split: str) -> Iterator[PyTree]:
@@ -186,6 +196,7 @@ class Selection(NamedTuple):
       key: sum(x * measured[name][key] for name, x in weights.items())
       for key in next(iter(measured.values()))
       if key != scalars.SKIPPED_BATCHES
+      and all(key in measured[name] for name in weights)
     }
     skipped = sum(x.get(scalars.SKIPPED_BATCHES, 0) for x in measured.values())
     if skipped:

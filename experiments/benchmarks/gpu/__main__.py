@@ -3,12 +3,13 @@
 .ci/gpu                       Lists the parts and jobs that have no rows yet.
 .ci/gpu steps islands         Runs these parts, and records their rows.
 .ci/gpu step-1b-muon          Runs a single job.
+.ci/gpu study --trace=FILE    Continues the comparison of methods.
 .ci/gpu --toy steps           Rehearses a part on a CPU, and records nothing.
 .ci/gpu --record=rows.jsonl   Records the rows that another machine has written.
 """
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 import json
 import os
 import pathlib
@@ -21,6 +22,7 @@ from experiments.benchmarks.gpu import models
 from experiments.benchmarks.gpu import parts
 from experiments.benchmarks.gpu import rows
 from experiments.benchmarks.gpu import runner
+from experiments.benchmarks.gpu import trials
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -39,6 +41,7 @@ def _parser() -> argparse.ArgumentParser:
   add('--out', type=pathlib.Path, default='runs/gpu', help='for logs and rows')
   add('--limit_s', type=float, default=330, help='the most seconds of a part')
   add('--commit', default=results.commit(), help='for a copy without git')
+  add('--trace', type=pathlib.Path, help="the study's trace of spot machines")
   add('--record', type=pathlib.Path, help='a rows.jsonl to record')
   return parser
 
@@ -46,7 +49,7 @@ def _parser() -> argparse.ArgumentParser:
 def _selected(names: Sequence[str], is_toy: bool) -> dict[str, list[parts.Job]]:
   """Returns the named jobs by part. Raises ValueError for an unknown name."""
   known = {x.name for jobs in parts.PARTS.values() for x in jobs}
-  if unknown := set(names) - known - parts.PARTS.keys():
+  if unknown := set(names) - known - {*parts.PARTS, parts.STUDY}:
     raise ValueError(f'{min(unknown)} is neither a part nor a job; see --help')
   selected = {}
   for part, jobs in parts.PARTS.items():
@@ -55,7 +58,25 @@ def _selected(names: Sequence[str], is_toy: bool) -> dict[str, list[parts.Job]]:
       own = list(dict.fromkeys(x._replace(size=models.TOY) for x in own))
     if own:
       selected[part] = own
+  if parts.STUDY in names:
+    selected[parts.STUDY] = []
   return selected
+
+
+def _study(
+  args: argparse.Namespace, scratch: pathlib.Path, found: Sequence[Row]
+) -> Iterator[runner.Outcome]:
+  """Runs trials until none is left, while the caller adds their rows to `found`."""
+  os.environ[trials.CORPUS_VARIABLE] = str(args.out.resolve() / 'corpus')
+  if args.trace:
+    os.environ[trials.TRACE_VARIABLE] = str(args.trace.resolve())
+
+  def wanted() -> list[parts.Job]:
+    if args.toy:
+      return parts.study([], models.TOY)[:1]
+    return parts.study([*rows.read(rows.RECORDED), *found])
+
+  return runner.run_as_wanted(wanted, args.out.resolve(), scratch, args.limit_s)
 
 
 def _show(outcome: runner.Outcome) -> None:
@@ -92,9 +113,11 @@ def main() -> int:
   found: list[Row] = []
   with tempfile.TemporaryDirectory() as scratch:
     for part, jobs in selected.items():
-      for outcome in runner.run(
-        jobs, args.out.resolve(), pathlib.Path(scratch), args.limit_s
-      ):
+      folder = pathlib.Path(scratch)
+      outcomes = runner.run(jobs, args.out.resolve(), folder, args.limit_s)
+      if part == parts.STUDY:
+        outcomes = _study(args, folder, found)
+      for outcome in outcomes:
         _show(outcome)
         row = {'part': part, 'job': outcome.job.name, 'status': outcome.status}
         row |= outcome.figures | {'commit': args.commit} | machine

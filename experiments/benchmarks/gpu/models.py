@@ -75,7 +75,7 @@ class Model(NamedTuple):
 
 TOY = 'toy'  # It rehearses a job on a CPU.
 MODELS = {
-  TOY: Model(256, 32, 1, 2, 64, length=32, rows=4),
+  TOY: Model(320, 32, 1, 2, 64, length=32, rows=4),
   '17m': Model(8192, 384, 6, 6, 1024, length=512, rows=16),
   '178m': Model(32_000, 1024, 9, 8, 2688, length=2048, rows=32),
   '1b': Model(32_768, 2048, 18, 16, 5632, length=2048, rows=16, qk_norm=True),

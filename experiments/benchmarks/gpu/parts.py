@@ -1,6 +1,10 @@
 """The jobs of each part."""
 
+from collections.abc import Iterable
 from typing import NamedTuple
+
+from diloco_jax.telemetry.jsonl import Row
+from experiments.benchmarks.gpu import trials
 
 
 class Job(NamedTuple):
@@ -52,3 +56,9 @@ PARTS = {
     Job('virtual', '17m', ('one_program', 'parallel_adamw')),
   ],
 }
+STUDY = 'study'  # Its jobs follow from the rows; see `trials.py`.
+STUDY_JOBS_AT_ONCE = 6
+
+
+def study(rows: Iterable[Row], size: str = '17m') -> list[Job]:
+  return [Job(STUDY, size, x.words) for x in trials.pending(rows)]

@@ -72,3 +72,4 @@ def coverage() -> Iterator[str]:
     yield f'{part}: measured at {ages}'
     if missing := [x.name for x in jobs if x.name not in commits]:
       yield f'{part}: no rows yet for {" ".join(missing)}'
+  yield f'{parts.STUDY}: {len(parts.study(rows))} trials can be run next'

@@ -1,6 +1,6 @@
 """Runs jobs as processes, each with its own log and folder, until a deadline."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import fcntl
 import json
@@ -16,6 +16,7 @@ from typing import NamedTuple
 import psutil
 
 from experiments.benchmarks.gpu import job as job_lib
+from experiments.benchmarks.gpu.parts import STUDY_JOBS_AT_ONCE
 from experiments.benchmarks.gpu.parts import Job
 
 OK = 'ok'
@@ -98,3 +99,33 @@ def run(
     finally:
       for process in running:
         process.close()
+
+
+def run_as_wanted(
+  wanted: Callable[[], Sequence[Job]],
+  logs: pathlib.Path,
+  scratch: pathlib.Path,
+  limit_s: float,
+) -> Iterator[Outcome]:
+  """Like `run`, for untimed jobs that depend on the results of earlier ones.
+
+  A job that is still running at the deadline has no outcome, and stays wanted.
+  """
+  deadline = time.monotonic() + limit_s
+  started: set[Job] = set()
+  running: list[_Process] = []
+  try:
+    while time.monotonic() < deadline:
+      new = [x for x in wanted() if x not in started]
+      for job in new[: STUDY_JOBS_AT_ONCE - len(running)]:
+        started.add(job)
+        running.append(_Process(job, logs, scratch))
+      if not running:
+        return
+      time.sleep(0.5)
+      for process in [x for x in running if x.has_ended]:
+        running.remove(process)
+        yield process.close()
+  finally:
+    for process in running:
+      process.close()

@@ -147,7 +147,7 @@ def _chat_problems(options: DataOptions, made: Manifest) -> list[Problem]:
   return problems
 
 
-def _list(options: DataOptions) -> inputs.Listing:
+def listing_of(options: DataOptions) -> inputs.Listing:
   find = functools.partial(
     inputs.find, knows_layouts=options.reading.knows_layouts
   )
@@ -170,7 +170,7 @@ def _from_inputs(
   out: str | None,
   progress: Callable[[building.Progress], None] | None,
 ) -> Manifest:
-  listing = _list(options)
+  listing = listing_of(options)
   tokenizer = _tokenizer_identity(options.tokenizer)
   made_of: tuple[object, ...] = (
     _RECIPE, listing.train, listing.test, tokenizer, options.field,
@@ -328,7 +328,7 @@ def _in_folder(
 def _build(job: building.Job, folder: pathlib.Path) -> Manifest:
   build = chat_building.build if job.template else building.build
   made = _summarized(job, build(job, folder))
-  now = _list(job.options)
+  now = listing_of(job.options)
   if changed := set(job.files) - {*now.train, *now.test}:
     writer.discard(folder)
     got = 'a file that changed while it was read'

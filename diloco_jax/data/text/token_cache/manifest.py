@@ -9,11 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 import xxhash
 
+from diloco_jax.data import options
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
 
-FILE = 'token_manifest.json'
+FILE = options.MANIFEST
 VERSION = 1
 CHAT_VERSION = 2  # Readers of version 1 would take its flags for token ids.
 SHARD_TOKENS = 2**24

@@ -6,6 +6,7 @@ import dataclasses
 import os
 import posixpath
 
+from diloco_jax.data import provenance
 from diloco_jax.data.text import inputs
 from diloco_jax.data.text.token_cache import manifest
 from diloco_jax.data.text.token_cache import writer
@@ -87,7 +88,8 @@ def check_not_unfinished(root: str) -> None:
 def check_free(root: str) -> None:
   """Raises UserError if a destination holds files of another kind."""
   for name in sorted(_names(root)):
-    if not name.startswith('.') and not writer.is_own(name):
+    is_own = writer.is_own(name) or name in provenance.TOKENIZER_NAMES
+    if not name.startswith('.') and not is_own:
       got = f'a folder that contains {name}'
       raise UserError([Problem(f'--out={root}', got, 'an empty folder', '')])
 
