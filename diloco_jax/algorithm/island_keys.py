@@ -15,7 +15,8 @@ from diloco_jax.pytrees import PyTree
 
 # Folding in a small number would give one of the keys that `jax.random.split` returns.
 _ISLANDS, _STEPS = 1 << 30, 1 << 31
-_MARK = 1009  # An axis of this length shows which values were mapped.
+# Axes of these lengths show which values differ between islands, and between steps.
+_BY_ISLAND, _BY_STEP = 1009, 1013
 SHARED_NOISE = 'random numbers from a key that all islands share, so its noise does not average out'
 OWN_NOISE = 'keep a jax.random.key in its state, or fold `island` into its key'
 
@@ -54,27 +55,36 @@ def _draws(jaxpr: core.Jaxpr) -> Iterator[tuple[int, ...]]:
 def draws_shared_noise(
   tx: optax.GradientTransformationExtraArgs, params: PyTree, islands: int
 ) -> bool:
-  """Returns whether `update` draws random numbers that all islands share.
+  """Returns whether `update` draws new random numbers that all islands share.
 
-  Under `jax.vmap`, a key has the mapped axis exactly if it depends on something that
-  differs between islands: a typed key of the state, `island`, or the data.
+  Under `jax.vmap`, a key has a mapped axis exactly if it depends on a mapped value. A
+  constant key, as for the start of a power iteration, has neither axis and is no noise.
   """
 
-  def step(own: PyTree, value: jax.Array, island: jax.Array) -> PyTree:
-    first = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), params)
-    known = keywords.of_a_step() | {'value': value, 'island': island}
-    state = folded(tx.init(first), island)
-    return tx.update(own, state, own, **known, islands=islands)
+  def in_a_step(state: PyTree, counts: PyTree, inputs: PyTree) -> PyTree:
+    def on_an_island(own: PyTree, value: PyTree, island: PyTree) -> PyTree:
+      known = counts | {'value': value, 'island': island, 'islands': islands}
+      return tx.update(own, folded(state, island), own, **known)
 
-  stacks = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct((_MARK, *x.shape), x.dtype),
-    (params, np.float32(0), np.int32(0)),
-  )
+    return jax.vmap(on_an_island, axis_name=island_axis.NAME)(*inputs)
+
+  def stacked(length: int, tree: PyTree) -> PyTree:
+    return jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct((length, *x.shape), x.dtype), tree
+    )
+
   try:
-    traced = jax.make_jaxpr(jax.vmap(step, axis_name=island_axis.NAME))(*stacks)
+    traced = jax.make_jaxpr(jax.vmap(in_a_step, (0, 0, None)))(
+      stacked(_BY_STEP, jax.eval_shape(tx.init, params)),
+      stacked(_BY_STEP, keywords.of_a_step()),
+      stacked(_BY_ISLAND, (params, np.float32(0), np.int32(0))),
+    )
   except Exception:  # A step reports what is wrong with the user's code.
     return False
-  return any(_MARK not in shape for shape in _draws(traced.jaxpr))
+  return any(
+    _BY_STEP in shape and _BY_ISLAND not in shape
+    for shape in _draws(traced.jaxpr)
+  )
 
 
 def folded(state: PyTree, island: ArrayLike = 0, step: int = 0) -> PyTree:

@@ -1,10 +1,12 @@
 """Calls a user's function with every keyword argument that it accepts."""
 
 from collections.abc import Callable
+import copy
 import functools
 import inspect
 import re
 import traceback
+import types
 
 import jax.numpy as jnp
 from jax.typing import ArrayLike
@@ -61,12 +63,51 @@ def _depth(error: Exception) -> int:
   return len(traceback.extract_tb(error.__traceback__))
 
 
+def _opened(name: str, value: PyTree) -> PyTree:
+  """Applies `accepting` to the optimizers that a wrapper keeps under this name."""
+  if isinstance(value, optax.GradientTransformation):
+    return accepting(value)
+  if name == 'inner_factory':  # Of `inject_hyperparams`.
+    return lambda *args, **kwargs: accepting(value(*args, **kwargs))
+  if type(value) is dict:
+    return {k: _opened('', x) for k, x in value.items()}
+  if type(value) in (list, tuple):
+    return type(value)(_opened('', x) for x in value)
+  return value
+
+
+def _with_accepting_parts(
+  update: Callable[..., PyTree],
+) -> Callable[..., PyTree]:
+  """Returns a copy of the update of one of Optax's wrappers, or `update` itself."""
+  if not str(getattr(update, '__module__', '')).startswith('optax.'):
+    return update
+  if isinstance(update, types.MethodType):
+    owner = copy.copy(update.__self__)
+    vars(owner).update(_opened('', vars(owner)))
+    return types.MethodType(update.__func__, owner)
+  if not isinstance(update, types.FunctionType) or not update.__closure__:
+    return update
+  code, cells = update.__code__, []
+  for name, cell in zip(code.co_freevars, update.__closure__, strict=True):
+    try:
+      cells.append(types.CellType(_opened(name, cell.cell_contents)))
+    except ValueError:  # The variable has no value.
+      cells.append(cell)
+  made = types.FunctionType(
+    code, update.__globals__, None, update.__defaults__, tuple(cells)
+  )
+  made.__kwdefaults__ = update.__kwdefaults__
+  return made
+
+
 def accepting(
   tx: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:
   """Returns an optimizer that takes any keyword arguments.
 
-  Each link of an `optax.chain` gets those that it accepts, whatever the others do.
+  Each part of a chain, or of another wrapper of Optax, gets those that it accepts.
+  Optax itself offers all of them to a part, or none.
   """
   code = getattr(tx.update, '__code__', None)
   if code is _CHAIN.__code__:
@@ -76,5 +117,5 @@ def accepting(
   elif code is _DROPPING.__code__:
     update = accepting(inspect.getclosurevars(tx.update).nonlocals['tx']).update
   else:
-    update = functools.partial(call, tx.update)
+    update = functools.partial(call, _with_accepting_parts(tx.update))
   return optax.GradientTransformationExtraArgs(tx.init, update)

@@ -6,6 +6,7 @@ islands, and a second one if it selects rows, which are the indices of its first
 
 from collections.abc import Callable, Mapping
 import dataclasses
+import functools
 import hashlib
 import itertools
 
@@ -22,6 +23,7 @@ from diloco_jax.pytrees import PyTree
 UploadFilter = Callable[[str, int, int], bool | slice]
 Masks = Mapping[str, np.ndarray | jax.Array]
 Tensors = dict[str, PyTree]
+_OF_VARIABLE = '/value'  # It ends the path of every leaf of an `nnx.State`.
 _NOTHING = ''  # This tensor of one zero fills a message that would be empty.
 
 
@@ -89,11 +91,21 @@ class Selection:
 EVERYTHING = Selection()
 
 
+def _path(partition: Partition, name: str) -> str:
+  return partition.slices[name].tensor if name in partition.slices else name
+
+
+def _for_variables(
+  declared: UploadFilter, path: str, island: int, islands: int
+) -> bool | slice:
+  return declared(path.removesuffix(_OF_VARIABLE), island, islands)
+
+
 def _mask(
   declared: UploadFilter, partition: Partition, name: str, islands: int
 ) -> np.ndarray:
   part = partition.slices.get(name)
-  path = part.tensor if part else name
+  path = _path(partition, name)
   shape = part.tensor_shape if part else partition.shapes[name]
   mask = np.zeros((islands, *shape[:1]), bool)
   for island in range(islands):
@@ -119,7 +131,6 @@ class Uploads:
 
   Attributes:
     masks: For each fragment, those of its partial tensors.
-    digest: It identifies the choices.
   """
 
   def __init__(
@@ -127,14 +138,18 @@ class Uploads:
   ) -> None:
     """Raises ValueError if a choice is malformed."""
     self.partition, self.islands = partition, islands
+    paths = (_path(partition, x) for x in partition.shapes)
+    if all(x.endswith(_OF_VARIABLE) for x in paths):
+      declared = functools.partial(_for_variables, declared)
     self.masks: list[dict[str, np.ndarray]] = []
-    digest = hashlib.sha256()
+    self._digests: list[str] = []  # A shard knows only its own fragments.
     for names in partition.names:
       every = {x: _mask(declared, partition, x, islands) for x in names}
       self.masks.append({k: x for k, x in every.items() if not x.all()})
+      digest = hashlib.sha256()
       for name, mask in self.masks[-1].items():
         digest.update(name.encode() + mask.tobytes())
-    self.digest = digest.hexdigest()[:16]
+      self._digests.append(digest.hexdigest()[:16])
 
   def check(self) -> None:
     """Raises ValueError if the steps of an island would reach no parameter."""
@@ -156,7 +171,7 @@ class Uploads:
         step = next((y - x for x, y in itertools.pairwise(found)), 1)
         rows = range(found[0], found[-1] + 1, step) if found else range(0)
         parts.append((name, self.partition.shapes[name], rows))
-    return Selection(tuple(parts), f'{island}/{self.digest}')
+    return Selection(tuple(parts), f'{island}/{self._digests[fragment]}')
 
 
 def over_senders(

@@ -47,11 +47,9 @@ def freeze_others(
     return jnp.where(is_own[:, None, None], x, 0) if is_expert(path) else x
 
   leaves, structure = jax.tree.flatten(updates)
-  paths = algorithm.leaf_names(updates)
+  paths = [x.removesuffix('/value') for x in algorithm.leaf_names(updates)]
   if not any(map(is_expert, paths)):
-    raise ValueError(
-      'SPES needs tensors such as experts/gate; set model.experts'
-    )
+    raise ValueError('SPES finds no experts/gate; set model.experts')
   kept = [
     keep(k, x) if x.ndim else x for k, x in zip(paths, leaves, strict=True)
   ]

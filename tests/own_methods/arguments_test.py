@@ -191,3 +191,36 @@ def test_a_resume_with_more_islands_keeps_the_first_number(tmp_path):
     ).params['w']
   np.testing.assert_array_equal(found > 0, [1] * 2 + [0] * 6)
   assert found.sum() == pytest.approx(2 * 12)
+
+
+def _of_island(updates, state, params=None, *, island=0):
+  return jax.tree.map(lambda x: x * 0 + island, updates), state
+
+
+_INDEXED = optax.GradientTransformationExtraArgs(
+  lambda _: (), lambda updates, state, params=None, *, index=0: (updates, state)
+)
+WRAPPERS = {
+  'named_chain': lambda tx: optax.named_chain(('a', _INDEXED), ('b', tx)),
+  'masked': lambda tx: optax.masked(tx, {'w': True}),
+  'apply_if_finite': lambda tx: optax.apply_if_finite(
+    optax.chain(_INDEXED, tx), 3
+  ),
+  'MultiSteps': lambda tx: optax.MultiSteps(optax.chain(_INDEXED, tx), 1),
+  'partition': lambda tx: optax.partition({'a': optax.chain(tx)}, {'w': 'a'}),
+  'inject_hyperparams': lambda tx: optax.inject_hyperparams(
+    lambda lr: optax.chain(optax.scale(lr), _INDEXED, tx)
+  )(lr=1.0),
+}
+
+
+@pytest.mark.parametrize('wrapper', WRAPPERS)
+@pytest.mark.parametrize(
+  'kind', [optax.GradientTransformation, optax.GradientTransformationExtraArgs]
+)
+def test_it_does_inside_the_wrappers_of_optax(wrapper, kind):
+  tx = keywords.accepting(WRAPPERS[wrapper](kind(lambda _: (), _of_island)))
+  params = {'w': jnp.ones(2)}
+  known = keywords.of_a_step() | keywords.place(2, 3)
+  updates, _ = tx.update(params, tx.init(params), params, **known)
+  np.testing.assert_array_equal(updates['w'], [2, 2])

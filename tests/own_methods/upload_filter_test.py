@@ -1,9 +1,11 @@
 """An upload filter gives the same model on every runtime, and saves its bytes."""
 
+import dataclasses
 import itertools
 import json
 import random
 
+from flax import nnx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -312,3 +314,18 @@ def test_a_stored_result_is_not_returned_for_an_edited_filter(tmp_path):
     diloco_jax.run(
       Task(), config_of(), 'threads', tmp_path, upload_filter=declared
     )
+
+
+def test_a_shard_names_its_messages_as_the_islands_do():
+  whole = algorithm.partition(START, 2, split=False)
+  every = uploads.Uploads(overlapping, whole, ISLANDS)
+  for shard in range(2):
+    part = dataclasses.replace(whole, names=whole.names[shard::2])
+    own = uploads.Uploads(overlapping, part, ISLANDS)
+    assert own.selection(0, 1) == every.selection(shard, 1)
+
+
+def test_the_paths_of_an_nnx_state_are_those_of_its_variables():
+  state = nnx.State({k: nnx.Param(x) for k, x in START.items()})
+  made = uploads.Uploads(overlapping, algorithm.partition(state, 1), ISLANDS)
+  assert len(made.masks[0]) == 3

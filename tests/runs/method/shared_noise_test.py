@@ -43,6 +43,10 @@ def of_own_index(grads, key, params=None, *, island):
   return RAW.update(grads, jax.random.fold_in(key, island))[0], key
 
 
+def with_a_random_basis(params):
+  return jax.random.normal(jax.random.key(0), (2, 2))
+
+
 def from_the_gradient(grads, key, params=None):
   return RAW.update(grads, jax.random.key(jnp.int32(grads['w'].sum())))[0], key
 
@@ -61,6 +65,13 @@ def from_the_gradient(grads, key, params=None):
     (optax.chain(NOISY, RAW), True),
     (optax.MultiSteps(RAW, 2), True),
     (optax.adamw(0.1), False),
+    (keeping_a_key(lambda _: optax.power_iteration(jnp.eye(2))[0]), False),
+    (
+      optax.sgd(0.1)._replace(
+        init=with_a_random_basis, update=lambda g, s, p: (g, s)
+      ),
+      False,
+    ),
   ],
 )
 def test_only_draws_without_the_islands_index_count(tx, is_shared):
