@@ -12,6 +12,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import parse_step
+from diloco_jax.training import topologies
 
 if TYPE_CHECKING:
   from diloco_jax.runtimes.virtual.engine.scenario import Scenario
@@ -43,7 +44,7 @@ def flag(
   return flags.Flag(kind, serializer, name, default, text)
 
 
-def _number(kind: type[float], low: int, high: int = 2**31 - 1) -> Kind:
+def _number(kind: type[float], low: float, high: int = 2**31 - 1) -> Kind:
   def convert(text: str) -> float:
     if not low <= kind(text) <= high:
       raise ValueError(text)
@@ -284,6 +285,12 @@ SUBCOMMANDS = {
            'The run directory of a syncer with --advertise.'),
       flag('name', Kind('NAME', 'a name'), 'The participant to invite.'),
       flag('out', _LOCAL_FILE, 'Receives the invitation, which is a secret.'),
+      flags.BooleanFlag(
+        'share_data', False,
+        "Let this participant read the run's token folders from the syncer."),
+      flag('skypilot', _LOCAL_FILE,
+           'Receives a SkyPilot managed job that joins as this participant. A '
+           'wheel of this installation is written beside it.'),
       flags.BooleanFlag('list', False, 'List the invitations.'),
       flag('revoke', Kind('NAME', 'a name'), 'Disconnect this participant.'),
     ),
@@ -306,6 +313,7 @@ SUBCOMMANDS = {
     'launch.*. init_from names your copy of the base model. '
     "Other settings come from the syncer, and must match the run's if given. "
     + _IMPORT_PATHS,
+    'An island of one process restarts after a crash. '
     'For an island of several processes, run the same command on each host '
     'with --config.mesh.processes=N. Outside Cloud TPU, also pass --rank and '
     '--coordinator. The processes stop and must be restarted together. Their '
@@ -406,22 +414,31 @@ SUBCOMMANDS = {
     'AutoModelForCausalLM and AutoTokenizer. It needs the extra `hf`.',
   ),
   'plan': Subcommand(
-    'Estimate the memory and bandwidth that a run would need.',
+    'Estimate the time, cost, memory and traffic of a run.',
     (
       _CONFIG,
       flag('topology', Kind('NAME', 'a topology', allow_empty=True),
            "Each island's devices: a TPU slice such as v6e-8 or v5e:4x4, or "
-           'GPUs such as h100:8 or, on two hosts, h100:2x8. The GPUs are h100, '
-           'a100, a100-80gb, l4 and t4. The default is mesh.topology, or this '
-           'machine if that is empty.'),
+           'GPUs such as h100:8 or, on two hosts, h100:2x8. The GPUs are '
+           f'{", ".join(topologies.GPUS)}, and any other by its memory and its '
+           'bfloat16 peak, as in 48gb-362tflops:1. The default is '
+           'mesh.topology, or this machine if that is empty.'),
+      flag('link_mbps', _number(float, 0.001, 10**7),
+           "The Mbit/s of an island's link, in its slower direction. The codecs "
+           'and the period are fitted to it.'),
+      flag('price', _number(float, 0.001, 10**6),
+           'The price of one GPU or chip for one hour.'),
+      flag('hours', _number(float, 0.001, 10**6),
+           'The time that the run may take. With --config=pretrain, the largest '
+           'size that finishes is planned.'),
       _ASYNC_MODE,
       _JSON,
       *_DESIGN,
     ),
     ('config',), 'Overrides a setting; see train --help.',
     'With the extra `cuda` or `tpu`, the real compiler compiles the training '
-    'step, on any machine. With --topology, a mesh and batch for another number '
-    'of devices are scaled to it. With --grid, --arms, --seeds or --baseline, it '
+    'step, on any machine. With --topology, the mesh and the microbatches are '
+    'fitted to it. With --grid, --arms, --seeds or --baseline, it '
     'plans all runs of that sweep instead, and scales nothing.',
     '1 if a run does not fit in the memory of a chip or a host',
   ),
@@ -515,6 +532,9 @@ SUBCOMMANDS = {
       flag('address', Kind('HOST', 'a host'),
            "The address to listen on. Viewers need the run's token if other "
            'machines can reach it.', '127.0.0.1'),
+      flags.BooleanFlag(
+        'text', False,
+        'Print the progress, the throughput and the time left, and exit.'),
     ),
     ('workdir',),
     details='train and syncer serve the same page while they run.',

@@ -101,15 +101,15 @@ def with_values(
 
 
 def with_history(
-  get_config: Callable[[], ConfigDict],
-) -> Callable[[], ConfigDict]:
+  get_config: Callable[..., ConfigDict],
+) -> Callable[..., ConfigDict]:
   """Like `with_values`, and marks the RoPE base."""
   if not _is_shipped(get_config):
     return get_config
 
   @functools.wraps(get_config)
-  def decorated() -> ConfigDict:
-    config = get_config()
+  def decorated(*arguments: str) -> ConfigDict:
+    config = get_config(*arguments)
     if 'rope_theta' in config.model:
       _mark(config.model, 'rope_theta')
     return _remembered(config)

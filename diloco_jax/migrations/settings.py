@@ -57,7 +57,7 @@ ADDED: Mapping[str, Value] = {
   'lora.alpha': 0.0, 'lora.targets': 'all', 'lora.base_dtype': 'auto',
   'lora.tokens': 'auto', 'lora.adapter': '', 'method': '',
   'method_overrides': '', 'chaos_speedup': 0.0, 'sync.upload_filter': '',
-  'inner.shared_noise': False, 'first_islands': 0,
+  'inner.shared_noise': False, 'first_islands': 0, 'launch.stand_in_for': '',
 }  # fmt: skip
 
 # The last value of `sync.revision` in each of these versions.

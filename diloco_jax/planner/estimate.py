@@ -10,6 +10,7 @@ from diloco_jax import algorithm as A
 from diloco_jax.algorithm import compress
 from diloco_jax.algorithm import isotropic
 from diloco_jax.algorithm import outer
+from diloco_jax.config import tasks
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import UserError
@@ -51,6 +52,8 @@ Parts = dict[str, int]  # bytes by what they are for
 # time of a plan is an estimate by this factor.
 _PINNED = 'offloaded anchors and states'
 UTILISATION = 0.4
+# The step times of experiments/benchmarks/gpu follow this share and this overhead.
+MEASURED_GPU, _MEASURED_UTILISATION, _MEASURED_OVERHEAD_S = 'h200', 0.52, 0.0025
 # Links and the syncer are sized for a step that is this many times as fast.
 SPEEDUP = 1.5
 # Inner steps that a request waits for the next step boundary, on average.
@@ -86,6 +89,7 @@ class Plan:
   step_flops: int  # on all chips of an island
   step_s: float | None  # estimated; None: of unknown chips
   evaluator: Parts = dataclasses.field(default_factory=dict)
+  speed_source: str = ''  # What `step_s` rests on, as a phrase.
   tensors: int = 0  # in the parameters
   shards: int = 1  # processes that share `syncer`
   local_chips: int = 1  # of one process of an island
@@ -239,9 +243,27 @@ def _step_s(run: RunConfig, task: Task, devices: int) -> float | None:
       step = trainer.train_step.trace(batch_shapes(task)[0])
   except UserError:  # The real devices may be of another kind.
     return None
-  peak = chip_flops(run, trainer)
-  assert peak
-  return flops(step.jaxpr.jaxpr) / (devices * peak * UTILISATION)
+  return _speed(run, trainer, flops(step.jaxpr.jaxpr))[0]
+
+
+def _speed(
+  run: RunConfig, trainer: Trainer, step_flops: int
+) -> tuple[float | None, str]:
+  """Returns the time of a step, if it is known, and what that rests on."""
+  step_s, source = None, ''
+  if peak := chip_flops(run, trainer):
+    at_peak_s = step_flops / (math.prod(trainer.mesh.shape.values()) * peak)
+    step_s = at_peak_s / UTILISATION
+    source = f"at an assumed {UTILISATION:.0%} of the chips' peak"
+    is_like_benchmark = run.task == tasks.LANGUAGE_MODEL and run.inner.bf16
+    if run.mesh.topology == f'{MEASURED_GPU}:1' and is_like_benchmark:
+      step_s = _MEASURED_OVERHEAD_S + at_peak_s / _MEASURED_UTILISATION
+      source = 'by the speeds that were measured on this GPU'
+  # In virtual time, the floor is simulated and takes no time.
+  floor_s = run.launch.step_floor_ms / 1000
+  if run.launch.runtime != 'virtual' and floor_s > (step_s or 0):
+    return floor_s, 'as launch.step_floor_ms declares'
+  return step_s, source
 
 
 def make_plan(
@@ -269,7 +291,7 @@ def make_plan(
   state = whole_bytes(trainer.carry) + 4 * sum(partition.sizes)
   shared, limit = _sharing(run, island.task), chip_limit(run, trainer)
   kernel, reason = island.attention or (None, None)
-  peak = chip_flops(run, trainer)
+  step_s, speed_source = _speed(run, trainer, step_flops)
   up, down = _wire_bytes(run, partition)
   chip = device_memory.parts(run, trainer, partition, on_cpu=on_cpu)
   plan = Plan(
@@ -298,7 +320,8 @@ def make_plan(
     download=sum(down),
     round_bytes=max(x + y for x, y in zip(up, down, strict=True)),
     step_flops=step_flops,
-    step_s=step_flops / (chips * peak * UTILISATION) if peak else None,
+    step_s=step_s,
+    speed_source=speed_source,
     evaluator={} if shared.evaluates else _evaluator_parts(run, island),
     tensors=len(jax.tree.leaves(trainer.param_shapes)),
     shards=run.sync.shards,
@@ -478,6 +501,15 @@ def devices_of(topology: str) -> list[jax.Device] | int:
   if compiler.is_installed():
     return compiler.devices(topology)
   return topologies.find(topology).chips
+
+
+def traced_plan(run: RunConfig) -> Plan:
+  """Returns the plan of a run's islands without compiling their step."""
+  name = run.mesh.topology
+  devices = topologies.find(name).chips if name else local_devices(run)
+  user_code.load(user_code.named(run))
+  with gpu_compiler.as_if_on(name):
+    return make_plan(run, make_island(run, devices))
 
 
 def compiled_plan(run: RunConfig) -> tuple[Plan, Compiled | None]:

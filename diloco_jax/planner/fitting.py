@@ -19,8 +19,21 @@ def replace(run: RunConfig, settings: Mapping[str, object]) -> RunConfig:
   return run
 
 
+def batch_shards(mesh: sharding.MeshOptions, devices: int) -> int:
+  """Returns the number of parts into which the devices divide a microbatch."""
+  sizes = dict(
+    zip(sharding.AXES, sharding.axis_sizes(mesh, devices), strict=True)
+  )
+  return math.prod(sizes[x] for x in sharding.BATCH_AXES)
+
+
 def adjustments(
-  run: RunConfig, devices: int, processes: int, given: Collection[str]
+  run: RunConfig,
+  devices: int,
+  processes: int,
+  given: Collection[str],
+  *,
+  keeps_batch: bool = False,
 ) -> dict[str, int]:
   """Returns the settings with which a config runs on this many devices.
 
@@ -33,6 +46,8 @@ def adjustments(
     processes: The number of processes.
     given: The settings on the command line, which are never changed. If one is
       a mesh axis, the user has written the config for these devices.
+    keeps_batch: Whether to change the number of microbatches instead of the batch,
+      if the new shards divide the batch.
 
   Raises:
     UserError: The mesh does not fit the config's own topology.
@@ -61,7 +76,17 @@ def adjustments(
     run.inner.accumulate * math.prod(sizes[x] for x in sharding.BATCH_AXES)
     for sizes in (old, new)
   )
+  rows, rest = divmod(run.data.batch * run.inner.accumulate, after)
+  if keeps_batch and not rest and 'inner.accumulate' not in given:
+    least = min(rows, math.ceil(run.inner.accumulate * before / after))
+    parts = next(n for n in range(least, rows + 1) if rows % n == 0)
+    changed = (
+      {'inner.accumulate': parts} if parts != run.inner.accumulate else {}
+    )
+    return settings | changed
   batch = math.ceil(run.data.batch / before) * after
+  if keeps_batch and run.data.batch % after == 0:
+    batch = run.data.batch
   if batch != run.data.batch and 'data.batch' not in given:
     settings['data.batch'] = batch
   return settings

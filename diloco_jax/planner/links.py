@@ -33,7 +33,7 @@ def _period_s(plan: Plan) -> float:
   return plan.period * plan.step_s
 
 
-def _payload_bytes_per_s(bits_per_s: float) -> float:
+def payload_bytes_per_s(bits_per_s: float) -> float:
   return bits_per_s / TCP_OVERHEAD / 8
 
 
@@ -48,7 +48,7 @@ def advised(plan: Plan) -> Links:
 
 def start(plan: Plan, links: Links) -> Transfer:
   """Returns the cost of a start at which every island downloads the model."""
-  rate = _payload_bytes_per_s(min(links.island, links.syncer / plan.islands))
+  rate = payload_bytes_per_s(min(links.island, links.syncer / plan.islands))
   return Transfer(
     plan.whole_download / rate, plan.islands * plan.whole_download
   )
@@ -63,8 +63,8 @@ def rejoin(plan: Plan, links: Links) -> Transfer | None:
   period_s = _period_s(plan)
   steady = plan.download / period_s
   rate = min(
-    _payload_bytes_per_s(links.island),
-    _payload_bytes_per_s(links.syncer) - (plan.islands - 1) * steady,
+    payload_bytes_per_s(links.island),
+    payload_bytes_per_s(links.syncer) - (plan.islands - 1) * steady,
   )
   if rate <= steady:
     return None
@@ -92,7 +92,7 @@ def syncer_restart(plan: Plan, links: Links) -> Transfer:
   senders = min(
     plan.islands, len(plan.fragments), plan.shards * fetching.FETCHES_MAX
   )
-  rate = _payload_bytes_per_s(min(links.syncer, senders * links.island))
+  rate = payload_bytes_per_s(min(links.syncer, senders * links.island))
   model = plan.syncer['parameters']
   reading_s = (model + plan.syncer['outer optimizer']) / DISK_BYTES_PER_S
   return Transfer(model / rate + reading_s, model)

@@ -5,9 +5,7 @@ import dataclasses
 import json
 import math
 
-from diloco_jax.config.schema import RunConfig
 from diloco_jax.models.attention import Choice
-from diloco_jax.planner import estimate
 from diloco_jax.planner import footprint
 from diloco_jax.planner import hardware
 from diloco_jax.planner import keeping_up
@@ -16,7 +14,6 @@ from diloco_jax.planner import sizing
 from diloco_jax.planner import waste
 from diloco_jax.planner.estimate import LINKS_BITS_PER_S
 from diloco_jax.planner.estimate import SPEEDUP
-from diloco_jax.planner.estimate import UTILISATION
 from diloco_jax.planner.estimate import Parts
 from diloco_jax.planner.estimate import Plan
 from diloco_jax.runs.memory import device_memory
@@ -89,8 +86,8 @@ def _exchange(plan: Plan) -> Iterator[str]:
     yield '  set mesh.peak_tflops or --topology for the step time and bandwidth'
     return
   yield (
-    f'  a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the'
-    f" chips' peak: {count(8 * up / plan.step_s, 'bit/s')} up,"
+    f'  a step takes {plan.step_s:.3g} s {plan.speed_source}:'
+    f' {count(8 * up / plan.step_s, "bit/s")} up,'
     f' {count(8 * down / plan.step_s, "bit/s")} down;'
     f' {plan.islands} times that at the syncer'
   )
@@ -241,7 +238,7 @@ def _in_virtual_time(
   if plan.step_s is not None:
     total = logs.duration_text(plan.work.seconds) if plan.work else ''
     yield (
-      f"a step takes {plan.step_s:.3g} s at {UTILISATION:.0%} of the chips' peak"
+      f'a step takes {plan.step_s:.3g} s {plan.speed_source}'
       + (total and f', and all steps take {total}')
     )
 
@@ -390,7 +387,10 @@ def fits(plan: Plan, compiled: Compiled | None) -> bool:
 
 
 def as_json(
-  plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
+  plan: Plan,
+  compiled: Compiled | None,
+  leaner: waste.Leaner | None = None,
+  **further: object,
 ) -> str:
   """Returns the plan as one JSON object; docs/planning.md has the main keys.
 
@@ -451,13 +451,4 @@ def as_json(
     fields['recoveries'] = {name: x._asdict() for name, x in costs.items()}
   if sharded := keeping_up.with_enough_shards(plan):
     fields['advised_shards'] = sharded.shards
-  return json.dumps(fields, allow_nan=False)
-
-
-def advised_plan(
-  run: RunConfig,
-) -> tuple[Plan, Compiled | None, waste.Leaner | None]:
-  """Returns the plan, its compiled step, and leaner settings if the run fits."""
-  plan, compiled = estimate.compiled_plan(run)
-  leaner = waste.of_plan(run, plan, compiled) if fits(plan, compiled) else None
-  return plan, compiled, leaner
+  return json.dumps(fields | further, allow_nan=False)

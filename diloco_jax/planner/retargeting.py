@@ -7,7 +7,6 @@ import math
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.planner import estimate
 from diloco_jax.planner import fitting
-from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
 
 
@@ -18,8 +17,10 @@ def _is_dealt(run: RunConfig, own: str) -> bool:
   return 0 < math.prod(run.mesh.sizes) < topologies.find(own).chips
 
 
-def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
-  """Returns `run` with a mesh and batch for its topology, as `benchmark` does.
+def for_plan(
+  run: RunConfig, own: str, given: Collection[str]
+) -> dict[str, int]:
+  """Returns the mesh and the microbatches that keep the batch on a run's topology.
 
   Args:
     run: The configuration, with the topology that is planned.
@@ -36,15 +37,12 @@ def for_plan(run: RunConfig, own: str, given: Collection[str]) -> RunConfig:
     )
     mesh = dataclasses.replace(run.mesh, topology=own, processes=processes)
     changes = fitting.adjustments(
-      dataclasses.replace(run, mesh=mesh), chips, processes, given
+      dataclasses.replace(run, mesh=mesh),
+      chips,
+      processes,
+      given,
+      keeps_batch=True,
     )
   if processes != run.mesh.processes:
     changes['mesh.processes'] = processes
-  # On a TPU slice the launchers set the processes themselves.
-  told = [
-    x for x in changes if x != 'mesh.processes' or not topologies.tpu(name)
-  ]
-  if told:
-    flags = ' '.join(f'--config.{path}={changes[path]}' for path in told)
-    logs.tell(logs.WARNING, f'the plan is for these settings: {flags}')
-  return fitting.replace(run, changes)
+  return changes

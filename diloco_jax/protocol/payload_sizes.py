@@ -6,7 +6,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Settings
 
 HISTORY_MAX = 128  # Differences per fragment, however small they are.
-STATE_PERIODS = 3  # A peer's state may delay an island by this many periods.
+STATE_PERIODS = 2  # A peer's state may delay an island by this many periods.
 
 
 def history_length(ratio: float) -> int:

@@ -25,6 +25,10 @@ _STOPPING = (signal.SIGTERM, signal.SIGINT)
 received: list[int] = []  # The signals that have asked this process to stop.
 
 
+def is_stopping() -> bool:
+  return bool(received)
+
+
 def interrupt(number: int, frame: object) -> None:
   """A signal handler that acts like Ctrl-C, and remembers the signal."""
   del frame

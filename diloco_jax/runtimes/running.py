@@ -94,19 +94,16 @@ def run(
       `launch.runtime` also selects the last two.
     workdir: The run directory or its URL; by default a temporary directory.
       An unfinished run that it already holds is resumed.
-    during: Called beside a run in threads, with a `ThreadRun`
-      that can be asked for its step, and stop and start islands.
+    during: Called beside a run in threads, with a `ThreadRun` to control it.
     params: The initial parameters, in place of those of `task.init`.
-    outer_optimizer: Replaces `outer.rule`: an Optax transformation, or a
-      function from the options to one.
+    outer_optimizer: Replaces `outer.rule`: an optimizer, or a function of its options.
     inner_optimizer: Replaces `inner.optimizer` in the same way.
     merge: Replaces `sync.merge`: a function of `(deltas, weights)`.
     upload: Replaces `sync.upload`: a codec, or a function that returns one.
     download: Replaces `sync.download` in the same way.
     island_rule: Replaces `sync.island_rule`: an `algorithm.IslandRule`, or a
       function from the resolved config to one.
-    upload_filter: Replaces `sync.upload_filter`: a function of `(path, island,
-      islands)`.
+    upload_filter: Replaces `sync.upload_filter` with a function.
     callback: Replaces `metrics.callback` as `island_rule` does: an object with
       `on_merge(merge)` or `on_evaluation(step, params, state)`.
     method: Replaces `config.method`. The objects above beat its parts.

@@ -1,5 +1,6 @@
 """Shows the progress of a syncer that a user has started, and what it waits for."""
 
+import collections
 from collections.abc import Iterator
 import contextlib
 import json
@@ -16,6 +17,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 
+_RECENT_LINES = 7  # The pace is that of about the last minute.
 _LOOK_EVERY_S, _PROGRESS_EVERY_S = 3.0, 10.0
 _RECOVERY = 'the islands to reconnect, because they may hold the newest model'
 
@@ -70,6 +72,9 @@ class _Console:
     with contextlib.suppress(OSError):
       self._tail.skip()  # These rows are from before a resume.
     self._step, self._step_at, self._wait = 0, -math.inf, ''
+    self._recent: collections.deque[jsonl.Row] = collections.deque(
+      maxlen=_RECENT_LINES
+    )
 
   def look(self) -> None:
     with contextlib.suppress(OSError, ValueError, LookupError):
@@ -95,6 +100,20 @@ class _Console:
       )
     return wait
 
+  def _pace(self, row: jsonl.Row) -> str:
+    """Returns the throughput and the time left, since one of the last lines."""
+    self._recent.append(row)
+    seconds, steps, tokens = (
+      row[x] - self._recent[0][x] for x in ('t_s', 'global_step', 'tokens')
+    )
+    if min(seconds, steps) <= 0:
+      return ''
+    left = max(0, row.get('steps', self._steps) - row['global_step'])
+    return (
+      f' | {logs.count_text(max(0, tokens) / seconds)} tokens/s'
+      f' | {logs.duration_text(left * seconds / steps)} left'
+    )
+
   def _show_progress(self, row: jsonl.Row) -> None:
     if (
       row['global_step'] == self._step
@@ -105,7 +124,8 @@ class _Console:
     logs.tell(
       'progress',
       f'[{logs.duration_text(row["t_s"]):>6}] {self._position(row)} | training loss'
-      f' {logs.number_text(row.get("loss"), ".4f")} | live islands {row["live"]} | merges {row["merges"]}',
+      f' {logs.number_text(row.get("loss"), ".4f")} | live islands {row["live"]} | merges {row["merges"]}'
+      f'{self._pace(row)}',
     )
 
 

@@ -8,6 +8,9 @@ import signal
 import time
 from typing import Any
 
+from rich import console
+
+from diloco_jax.config import serialization
 from diloco_jax.config.schema import MetricsOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
@@ -17,6 +20,7 @@ from diloco_jax.host.fs import locations
 from diloco_jax.protocol.syncer import state as syncer_state
 from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
+from diloco_jax.runs import monitoring
 from diloco_jax.runs.directory import discovery
 from diloco_jax.status import outcome as outcome_lib
 from diloco_jax.status.dashboard import Board
@@ -252,12 +256,7 @@ def newest_rows(
   return look
 
 
-def serve_folder(workdir: pathlib.Path, host: str, port: int) -> int:
-  """`status`: the page of a run folder, until Ctrl-C.
-
-  Raises:
-    UserError: it is no run folder, or the address cannot be had.
-  """
+def _require_run(workdir: pathlib.Path) -> None:
   if not RunDir(workdir).config.is_file():
     raise UserError(
       [
@@ -269,6 +268,25 @@ def serve_folder(workdir: pathlib.Path, host: str, port: int) -> int:
         )
       ]
     )
+
+
+def print_folder(workdir: pathlib.Path) -> int:
+  """`status --text`: prints the state of a run once. Raises UserError."""
+  _require_run(workdir)
+  _, progress = monitoring.follow(serialization.load(workdir), workdir)
+  console.Console(highlight=False).print(
+    progress.status_line(), progress.render(), sep='\n', markup=False
+  )
+  return 0
+
+
+def serve_folder(workdir: pathlib.Path, host: str, port: int) -> int:
+  """`status`: the page of a run folder, until Ctrl-C.
+
+  Raises:
+    UserError: it is no run folder, or the address cannot be had.
+  """
+  _require_run(workdir)
   board = Board(workdir, name=shown(workdir.absolute()))
   board.latest()  # A missing cache is rebuilt here, with a progress bar.
   server = open_server(board, workdir, host, port, '--port')

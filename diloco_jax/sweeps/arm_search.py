@@ -64,7 +64,7 @@ class Arm:
     _, named = design.with_method_names({}, {name: self.given})
     self._fixed = named[name]
     first = next(iter(call.scenarios))
-    start = self.run(call.scenarios[first], call.base.seed).config
+    start = self.run(first, {}, call.base.seed).config
     self.space = space.of(name, settings, config_lib.resolve(start))
     self.origin = (0,) * len(self.space.axes)
     own_paths = {*self._fixed, *self.space.values(self.origin)}
@@ -78,28 +78,33 @@ class Arm:
     self.trial(first, self.origin, call.base.seed)
 
   def run(
-    self, settings: design.Settings, seed: int, base: ConfigDict | None = None
+    self,
+    scenario: str,
+    values: design.Settings,
+    seed: int,
+    base: ConfigDict | None = None,
   ) -> design.Run:
-    arms = {self.name: {**self._fixed, **settings}}
+    layers = self._fixed, self.call.scenarios[scenario], values
     base = self.call.base if base is None else base
-    return design.runs(base, {}, arms, [seed], baseline=False)[0]
+    return design.of_arm(base, self.name or 'config', layers, seed)
 
   def finals(self, scenario: str, point: search.Point) -> list[design.Run]:
     """Returns a winner's runs, whose curves have the table's held-out sample."""
-    settings = {**self.call.scenarios[scenario], **self.space.values(point)}
+    values = self.space.values(point)
     runs = []
     for seed in self.call.seeds:
-      metrics = config_lib.resolve(self.run(settings, seed).config).metrics
+      metrics = config_lib.resolve(
+        self.run(scenario, values, seed).config
+      ).metrics
       base = copy.deepcopy(self.call.base)
       # It may refer lazily to the setting that changes next.
       base.metrics.final_eval_tokens = metrics.final_eval_tokens
       base.metrics.eval_tokens = metrics.final_eval_tokens or _ALL_TOKENS
-      runs.append(self.run(settings, seed, base))
+      runs.append(self.run(scenario, values, seed, base))
     return runs
 
   def trial(self, scenario: str, point: search.Point, seed: int) -> design.Run:
-    own = self.call.scenarios[scenario]
-    return self.run({**own, **self.space.values(point), **OF_A_TRIAL}, seed)
+    return self.run(scenario, {**self.space.values(point), **OF_A_TRIAL}, seed)
 
 
 class Search:
@@ -131,7 +136,7 @@ class Search:
     try:
       # Each later scenario may start from this point.
       for name in names[names.index(self.scenario) :]:
-        arm.run({**arm.call.scenarios[name], **values}, arm.call.base.seed)
+        arm.run(name, values, arm.call.base.seed)
     except UserError as error:
       if _is_refusal(error):
         logs.tell('tune', f'{arm.name} leaves out {values}: {error}')

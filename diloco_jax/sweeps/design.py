@@ -41,6 +41,7 @@ EVALUATIONS = 12  # Of a run that does not set metrics.eval_every_steps.
 TOKENS_TOLERANCE, _DRAIN_STEPS = 0.01, 4
 _ALGORITHM = ('method', 'preset', 'sync.', 'outer.')
 _METHOD = (*_ALGORITHM, 'launch.unequal')
+_STEP_TIMES = {'launch.step_floor_ms', 'launch.stand_in_for'}
 _OWN = {'seed': 'use seeds', 'launch.runtime': 'all runs of a sweep share it'}
 
 
@@ -91,6 +92,35 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
       'its method runs only as one program, so leave out the arm or the setting'
     )
     raise UserError([x._replace(fix=fix) for x in e.problems]) from e
+
+
+def of_arm(
+  base: ConfigDict, arm: str, layers: Sequence[Settings], seed: int
+) -> Run:
+  """Returns the run with all these settings, whose step lasts as long as its batch.
+
+  A step time holds for the batch of the layer that sets it, or else for the config's.
+  """
+  settings = {k: x for layer in layers for k, x in layer.items()}
+  run = _made(base, arm, settings, seed)
+  timed = next((x for x in layers if not _STEP_TIMES.isdisjoint(x)), {})
+  factor = 1.0
+  for name in ('batch', 'sequence'):
+    if name in base.data and name in run.config.data:
+      factor *= run.config.data[name] / timed.get(
+        f'data.{name}', base.data[name]
+      )
+  if factor == 1 or run.config.launch.runtime == schema.ONE_PROGRAM:
+    return run
+  from diloco_jax.runtimes.virtual import conditions
+
+  # A stand-in's batch, and so its step, may follow the islands too.
+  islands = timed.get('islands', base.islands)
+  resolved = dataclasses.replace(
+    config_lib.resolve(run.config), islands=islands
+  )
+  step_ms = 1000 * factor * conditions.step_s_of(resolved)
+  return _made(base, arm, settings | {'launch.step_floor_ms': step_ms}, seed)
 
 
 def _on_runtime(
@@ -355,8 +385,8 @@ def runs(
   for seed, (name, own), point in itertools.product(
     seeds, (arms or {'': {}}).items(), points
   ):
-    settings = {**own, **point}
-    run = _made(config, _label(name, point), settings, seed)
+    layers = [own, *({k: x} for k, x in point.items())]
+    run = of_arm(config, _label(name, point), layers, seed)
     resolved = config_lib.resolve(run.config)
     if baseline and resolved.follows_trace:
       on_trace.add(resolved.method)

@@ -50,6 +50,8 @@ _TWO_CORES = ('v4', 'v5p')  # The other chips have one TensorCore.
 NAMES = tuple(f'{kind}:{size}' for kind, x in CHIPS.items() for size in x.sizes)
 
 _A100 = Gpu((8, 0), 108, 64, 2048, 164, 163, 40, 1.41, 1555)
+_ADA = Gpu((8, 9), 58, 128, 1536, 100, 99, 48, 2.04, 300)
+_AMPERE = Gpu((8, 6), 84, 128, 1536, 100, 99, 6, 1.74, 696)
 # The T4 has no bfloat16 units, so its peak is that of float32.
 GPUS = {
   'h100': Chip(84_942_979_072, 989.5e12, (), 'NVIDIA H100 80GB HBM3',
@@ -59,18 +61,40 @@ GPUS = {
   'a100': Chip(42_298_834_944, 312e12, (), 'NVIDIA A100-SXM4-40GB', _A100),
   'a100-80gb': Chip(79 * _GIB, 312e12, (), 'NVIDIA A100-SXM4-80GB',
                     _A100._replace(memory_gb_per_s=2039)),
-  'l4': Chip(22 * _GIB, 121e12, (), 'NVIDIA L4',
-             Gpu((8, 9), 58, 128, 1536, 100, 99, 48, 2.04, 300)),
+  'h100-pcie': Chip(79 * _GIB, 756.5e12, (), 'NVIDIA H100 PCIe',
+                    Gpu((9, 0), 114, 128, 2048, 228, 227, 50, 1.76, 2039)),
+  'b200': Chip(178 * _GIB, 2250e12, (), 'NVIDIA B200',
+               Gpu((10, 0), 148, 128, 2048, 228, 227, 126, 1.97, 7700)),
+  'a10': Chip(22 * _GIB, 125e12, (), 'NVIDIA A10', _AMPERE._replace(cores=72)),
+  'a40': Chip(44 * _GIB, 149.7e12, (), 'NVIDIA A40', _AMPERE),
+  'a6000': Chip(47 * _GIB, 154.8e12, (), 'NVIDIA RTX A6000', _AMPERE),
+  'l4': Chip(22 * _GIB, 121e12, (), 'NVIDIA L4', _ADA),
+  'l40s': Chip(44 * _GIB, 362.05e12, (), 'NVIDIA L40S',
+               _ADA._replace(cores=142, memory_gb_per_s=864)),
+  'rtx3090': Chip(23 * _GIB, 71e12, (), 'NVIDIA GeForce RTX 3090',
+                  _AMPERE._replace(cores=82, memory_gb_per_s=936)),
+  'rtx4090': Chip(23 * _GIB, 165.2e12, (), 'NVIDIA GeForce RTX 4090',
+                  _ADA._replace(cores=128, memory_gb_per_s=1008)),
+  'rtx5090': Chip(31 * _GIB, 209.5e12, (), 'NVIDIA GeForce RTX 5090',
+                  Gpu((12, 0), 170, 128, 1536, 100, 99, 96, 2.41, 1792)),
   't4': Chip(14_900 << 20, 8.1e12, (), 'Tesla T4',
              Gpu((7, 5), 40, 64, 1024, 64, 64, 4, 1.59, 320)),
 }  # fmt: skip
 GPUS_PER_HOST = 8  # Unless the name says otherwise, as in h100:4x2.
 
 
+def _gpu(kind: str) -> Chip | None:
+  """Returns one of GPUS, or a GPU like an A100 with a given memory and peak."""
+  match = re.fullmatch(r'([1-9][0-9]{0,3})gb-([1-9][0-9]{0,4})tflops', kind)
+  if match is None:
+    return GPUS.get(kind)
+  return Chip(int(match[1]) * _GIB, int(match[2]) * 1e12, (), kind, _A100)
+
+
 def _gpu_hosts(name: str) -> int:
   """Returns the hosts of KIND:GPUS or KIND:HOSTSxGPUS; 0 for any other name."""
   match = re.fullmatch(r'(.+):(?:([1-9][0-9]{0,2})x)?([1-9][0-9]{0,2})', name)
-  if match is None or match[1] not in GPUS:
+  if match is None or _gpu(match[1]) is None:
     return 0
   gpus = int(match[3])
   if match[2] or gpus <= GPUS_PER_HOST:
@@ -81,8 +105,8 @@ def _gpu_hosts(name: str) -> int:
 class Allowed(Collection[str]):
   """The values of `mesh.topology`. It lists only examples of other forms."""
 
-  _EXAMPLES = ('v6e-8', *(f'{x}:8' for x in GPUS), 'h100:1', 'h100:2x4')
-  _LISTED = ('', *NAMES, *_EXAMPLES)
+  _GPUS = (*(f'{x}:1' for x in GPUS), '48gb-362tflops:1', 'h100:8', 'h100:2x4')
+  _LISTED = ('', *_GPUS, 'v6e-8', *NAMES)
 
   def __contains__(self, name: object) -> bool:
     return name == '' or bool(tpu(str(name)) or _gpu_hosts(str(name)))
@@ -133,4 +157,5 @@ class Topology(NamedTuple):
 def find(name: str) -> Topology:
   """A value of `mesh.topology`, taken apart."""
   name = tpu(name) or name
-  return Topology(name, (CHIPS | GPUS)[name.partition(':')[0]], _chips(name))
+  kind = name.partition(':')[0]
+  return Topology(name, _gpu(kind) or CHIPS[kind], _chips(name))

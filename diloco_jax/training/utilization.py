@@ -29,15 +29,16 @@ _PEAKS = {
   r'TPU v5p?': topologies.CHIPS['v5p'].flops_per_s,
   r'TPU (v6e|v6 lite)': topologies.CHIPS['v6e'].flops_per_s,
   r'(NVIDIA )?A100\b.*': 312e12,
-  r'(NVIDIA )?A10': 125e12,
-  r'(NVIDIA )?A40': 149.7e12,
-  r'NVIDIA L4': 121e12,
+  r'(NVIDIA )?A10': topologies.GPUS['a10'].flops_per_s,
+  r'(NVIDIA )?A40': topologies.GPUS['a40'].flops_per_s,
   r'NVIDIA L40': 181.05e12,
-  r'NVIDIA L40S': 362.05e12,
-  r'NVIDIA H100 PCIe': 756.5e12,
+  **{
+    x.device_kind: x.flops_per_s
+    for k, x in topologies.GPUS.items()
+    if k != 't4'
+  },
   r'NVIDIA H[12]00 NVL': 835.5e12,
   r'NVIDIA (H100|G?H200)\b.*': 989.5e12,
-  r'NVIDIA B200': 2250e12,
   r'NVIDIA GB200': 2500e12,
 }
 

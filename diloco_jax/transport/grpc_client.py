@@ -89,12 +89,9 @@ class ClientEndpoint(base.Receiver):
       backoff = min(2 * backoff, self._options.backoff_max_s)
 
   def _channel(self, address: str) -> Any:
-    options = grpc_settings.channel_options(self._options, is_server=False)
-    if self._credentials is None:
-      return grpc.insecure_channel(address, options)
-    if name := grpc_settings.server_name(self._options, self._trust, address):
-      options.append(('grpc.ssl_target_name_override', name))
-    return grpc.secure_channel(address, self._credentials, options)
+    return grpc_settings.channel(
+      address, self._options, self._credentials, self._trust
+    )
 
   def _connection(self) -> None:
     """One connection, from its beginning to its end."""

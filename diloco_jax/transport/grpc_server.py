@@ -29,6 +29,9 @@ PROBE = 'of nobody'  # The token of a server that only checks its port.
 WATCH_EVERY_S = 1.0
 CLOSE_S = 5.0  # for a closing end, to wait for peers that take nothing
 CANCEL_S = 1.0  # for calls that are over to end by themselves
+# A single request waits this long at most, so that its island still gets batches.
+YIELD_S = 1.0
+_YIELD_POLL_S = 0.01
 _LOG = logging.getLogger(__name__)
 
 
@@ -100,6 +103,8 @@ class ServerEndpoint(base.Receiver):
     self._options = options
     self._token = token.encode()
     self._authorize = authorize
+    # Answers a credential's single request, or raises ValueError or UserError.
+    self.supply: Callable[[bytes, bytes], bytes] | None = None
     self._congestion = congestion.Control()
     self._lock = threading.Lock()
     self._peers: dict[str, _Session] = {}
@@ -117,6 +122,9 @@ class ServerEndpoint(base.Receiver):
       maximum_concurrent_rpcs=2 * PEERS_MAX,
     )
     handlers = {stream: self._handler(stream) for stream in STREAMS}
+    handlers[grpc_settings.READ] = grpc.unary_unary_rpc_method_handler(
+      self._answer
+    )
     self._server.add_generic_rpc_handlers(
       [grpc.method_handlers_generic_handler(grpc_settings.SERVICE, handlers)]
     )
@@ -165,6 +173,30 @@ class ServerEndpoint(base.Receiver):
         ]
       )
     return f'{host}:{port}'
+
+  def _answer(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+    """Answers a single request, after the payloads that wait for its island."""
+    if self.supply is None:
+      context.abort(grpc.StatusCode.UNAVAILABLE, 'the syncer is starting')
+    assert self.supply is not None
+    metadata = dict(context.invocation_metadata())
+    token = bytes(metadata.get(grpc_settings.TOKEN, b''))
+    try:
+      holder = holder_of(self._identify(token))
+      deadline = time.monotonic() + YIELD_S
+      while self._is_sending_to(holder) and time.monotonic() < deadline:
+        time.sleep(_YIELD_POLL_S)
+      return self.supply(token, request)
+    except ConnectionRefusedError as e:
+      context.abort(grpc.StatusCode.UNAUTHENTICATED, str(e))
+    except (UserError, ValueError, RecursionError) as e:
+      context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(e))
+    raise AssertionError  # `abort` has raised.
+
+  def _is_sending_to(self, holder: int | None) -> bool:
+    with self._lock:
+      peers = [x for x in self._peers.values() if holder_of(x.name) == holder]
+    return any(x.is_busy for x in peers)
 
   # One stream of one peer.
 

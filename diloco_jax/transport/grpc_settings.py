@@ -33,6 +33,7 @@ _PING_TIMEOUT_MS = 30 * 60 * 1000
 CONTROL = 'control'
 BULK = 'bulk'
 STREAMS = (CONTROL, BULK)
+READ = 'read'  # The method of single requests.
 FRAME_BYTES_MAX = (1 << 24) + (1 << 20)  # the largest chunk, and room
 TLS = 'launch.transport.tls'  # where the files are named
 _PROXY = 'launch.transport.proxy'
@@ -76,6 +77,8 @@ def channel_options(
   else:
     # Each stream has a connection of its own.
     settings.append(('grpc.use_local_subchannel_pool', 1))
+    # Only single requests leave it to gRPC to connect again.
+    settings.append(('grpc.max_reconnect_backoff_ms', 2000))
     # A proxy for the web may not know the syncer, so none is used unasked.
     settings.append(('grpc.enable_http_proxy', int(bool(options.proxy))))
     if options.proxy:
@@ -233,6 +236,21 @@ def server_name(
   return (
     SERVER_NAME if SERVER_NAME in names else trust.server_name if trust else ''
   )
+
+
+def channel(
+  address: str,
+  options: base.TransportOptions,
+  credentials: grpc.ChannelCredentials | None,
+  trust: base.Trust | None,
+) -> grpc.Channel:
+  """Returns a channel to a syncer, given the result of `client_credentials`."""
+  settings = channel_options(options, is_server=False)
+  if credentials is None:
+    return grpc.insecure_channel(address, settings)
+  if name := server_name(options, trust, address):
+    settings.append(('grpc.ssl_target_name_override', name))
+  return grpc.secure_channel(address, credentials, settings)
 
 
 def _machine_roots() -> bytes | None:

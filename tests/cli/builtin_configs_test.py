@@ -14,7 +14,7 @@ from diloco_jax.cli import parser
 from diloco_jax.config import builtin
 from diloco_jax.launch import ray_manifest
 from diloco_jax.launch import tpu_vm
-from diloco_jax.planner import report as plan_report
+from diloco_jax.planner import estimate
 from diloco_jax.planner.fleet import command as fleet_command
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -60,7 +60,7 @@ def test_a_file_wins_over_a_name_but_a_directory_does_not(tmp_path):
   [
     ('train --config=tiny --workdir=run', launch, 'train'),
     ('syncer --config=tiny --workdir=run', launch, 'serve'),
-    ('plan --config=lm_1b', plan_report, 'advised_plan'),
+    ('plan --config=lm_1b', estimate, 'compiled_plan'),
     ('goodput --config=fleet', fleet_command, 'compare'),
   ],
 )

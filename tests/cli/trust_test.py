@@ -67,6 +67,9 @@ class Callback:
   def on_evaluation(self, step, params, state):
     return {'one': 1}
 
+def everything(path, island, islands):
+  return True
+
 def first(deltas, weights):
   return deltas[0]
 
@@ -89,6 +92,7 @@ PATHS = {
   'sync.upload': 'marked:Half',
   'sync.download': 'marked:Half',
   'sync.island_rule': 'marked:rule',
+  'sync.upload_filter': 'marked:everything',
   'metrics.callback': 'marked:Callback',
 }
 CONFIG = f"""

@@ -49,6 +49,7 @@ CASES = {
     'launch.latency_ms': 700.0, 'launch.bandwidth_mbps': 0.001,
     'launch.uplink_mbps': 0.001, 'launch.syncer_mbps': 0.001,
     'launch.step_floor_ms': 500.0, 'launch.speed': 0.5,
+    'launch.stand_in_for': 'tiny@h100:1',
     'launch.unequal': '1.data.batch=4',
     'mesh.data': 2, 'mesh.fsdp': 2, 'mesh.tensor': 2, 'mesh.expert': 2,
     'checkpoint.every_s': 0.001, 'checkpoint.keep_every': 8,

@@ -73,7 +73,10 @@ def test_an_earlier_behavior_cannot_be_chosen(path, tmp_path, capsys):
 def test_a_default_run_of_the_last_release_has_the_hash_of_a_new_one():
   stored = earlier.loaded(resolved(), 9)
   assert stored.migrated == Migrated(
-    loads_model_state=False, indexes_names=False, samples_rows=False
+    loads_model_state=False,
+    indexes_names=False,
+    samples_rows=False,
+    runs_as_written=False,
   )
   assert schema.config_hash(stored) == schema.config_hash(resolved())
 

@@ -236,8 +236,8 @@ class FootprintTest(absltest.TestCase):
 
 class CommandTest(absltest.TestCase):
   def text(self, **paths):
-    plan, compiled, leaner = report.advised_plan(resolve(**paths))
-    text = '\n'.join(report.lines(plan, compiled, leaner))
+    plan, compiled = estimate.compiled_plan(resolve(**paths))
+    text = '\n'.join(report.lines(plan, compiled))
     return report.fits(plan, compiled), text
 
   @pytest.mark.integration

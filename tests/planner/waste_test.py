@@ -173,8 +173,8 @@ def test_adapters_get_advice_too():
 @pytest.mark.integration
 def test_the_compiled_size_is_that_of_the_next_plan_and_cpus_get_none():
   run = _run({'inner.accumulate': 2, 'launch.runtime': 'processes'})
-  found, step, leaner = report.advised_plan(run)
-  assert found.on_cpu and leaner is None
+  found, step = estimate.compiled_plan(run)
+  assert found.on_cpu and waste.of_plan(run, found, step) is None
   leaner = waste.of_plan(run, dataclasses.replace(found, on_cpu=False), step)
   followed = estimate.compiled_plan(fitting.replace(run, leaner.settings))
   assert leaner.compiled and leaner.chip_bytes == report.needed(*followed)

@@ -12,13 +12,16 @@ from diloco_jax.bucket import staging
 from diloco_jax.config import serialization
 from diloco_jax.config import tasks
 from diloco_jax.config import user_code
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
+from diloco_jax.launch import skypilot
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
+from diloco_jax.runs.directory import shared_corpus
 from diloco_jax.sites import advertising
 from diloco_jax.sites import restoring
 from diloco_jax.telemetry import jsonl
@@ -66,12 +69,23 @@ def _free_island(
   raise UserError([Problem(f'--workdir={workdir}', got, '', fix)])
 
 
-def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
+def issue(
+  workdir: pathlib.Path,
+  name: str,
+  out: pathlib.Path,
+  *,
+  shares_data: bool = False,
+  job: pathlib.Path | None = None,
+) -> str:
   """Writes an invitation, and returns how to use it. Raises UserError."""
   if not name.isprintable() or not name.strip() or len(name) > NAME_MAX:
     expected = f'1 to {NAME_MAX} printable characters'
     raise UserError([Problem('--name', repr(name[:100]), expected, '')])
   public, run = _advertised(workdir), serialization.load(workdir)
+  if shares_data:
+    shared_corpus.manifests(run, workdir)
+  if job is not None:
+    skypilot.check(run, job, shares_data=shares_data)
   token = discovery.read_token(RunDir(workdir).token)
   with invitations.editing(workdir) as known:
     if any(x.name == name and not x.revoked for x in known):
@@ -81,6 +95,7 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
       _free_island(workdir, run.lanes + run.sync.spare_islands, known),
       _next_serial(known),
       name,
+      reads_data=shares_data,
     )
     access = invitations.Access(
       credential=invitations.credential(token, who),
@@ -95,21 +110,34 @@ def issue(workdir: pathlib.Path, name: str, out: pathlib.Path) -> str:
       problem = Problem(f'--out={out}', str(e.strerror), 'a new file', '')
       raise UserError([problem]) from e
     known.append(who)
-  code = user_code.flags(user_code.named(run, user_code.ISLAND_SETTINGS))
-  words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
-  is_built_in = run.task != tasks.CONNECT and not extensions.is_path(run.task)
-  if is_built_in and not run.data_source:
-    words.append('--config.data.path=THEIR_DATA')
-  how = f'diloco-jax island {" ".join(words)}'
-  if run.task == tasks.CONNECT:
-    how = f'island = diloco_jax.connect(params=params, invite={out.name!r})'
   if who.island < advertising.ROOM // 2 and _may_be_restored(workdir):
     logs.tell(
       logs.WARNING,
       'if this folder is an older copy, this replaces any invitation'
       f' for island {who.island} that it has forgotten',
     )
-  return f'{name} is island {who.island}. Send them {out} privately; they run\n  {how}'
+  if job is not None:
+    how = skypilot.write(run, who.island, job, out)
+    return f'{name} is island {who.island}. Choose its GPUs, and run\n  {how}'
+  return f'{name} is island {who.island}. Send them {out} privately{_how(run, who, out)}'
+
+
+def _how(run: RunConfig, who: Participant, out: pathlib.Path) -> str:
+  """Returns the rest of that sentence, and the participant's command."""
+  if run.task == tasks.CONNECT:
+    call = f'diloco_jax.connect(params=params, invite={out.name!r})'
+    return f'; they run\n  island = {call}'
+  code = user_code.flags(user_code.named(run, user_code.ISLAND_SETTINGS))
+  words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
+  needs = ''
+  if not extensions.is_path(run.task) and not who.reads_data:
+    if not run.data_source:
+      words.append('--config.data.path=THEIR_DATA')
+    elif ':' not in run.data_source:
+      needs = (
+        f', with a copy of {run.data_source} (or invite with --share_data)'
+      )
+  return f'{needs}; they run\n  diloco-jax island {" ".join(words)}'
 
 
 def listing(workdir: pathlib.Path) -> str:
@@ -117,6 +145,7 @@ def listing(workdir: pathlib.Path) -> str:
   _advertised(workdir)
   lines = [
     f'island {"?" if x.island < 0 else x.island}\t{"revoked" if x.revoked else "valid"}\t{x.name}'
+    + '\twith the data' * x.reads_data
     for x in participants.read(workdir)
   ]
   return '\n'.join(lines) or 'nobody is invited'
@@ -141,8 +170,17 @@ def revoke(workdir: pathlib.Path, name: str) -> str:
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   if (args.name is None) != (args.out is None):
     raise UserError([Problem('--name, --out', 'one of them', 'both', '')])
+  if args.name is None and (args.share_data or args.skypilot):
+    got = 'no new invitation'
+    raise UserError([Problem('--share_data, --skypilot', got, '--name', '')])
   if args.name is not None:
-    text = issue(args.workdir, args.name, args.out)
+    text = issue(
+      args.workdir,
+      args.name,
+      args.out,
+      shares_data=args.share_data,
+      job=args.skypilot,
+    )
   elif args.revoke is not None:
     text = revoke(args.workdir, args.revoke)
   else:

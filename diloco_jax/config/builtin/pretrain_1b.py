@@ -26,13 +26,7 @@ def get_config() -> ConfigDict:
   config = config_lib.default_config()
   config.islands = 4
   config.steps = 20_000
-  config.model.vocab = 32_768
-  config.model.width = 2048
-  config.model.depth = 18
-  config.model.heads = 16
-  config.model.qk_norm = True
-  config.model.rope_theta = 10_000.0
-  config.data.sequence = 2048
+  pretraining.apply_size(config, '1b')
   config.data.batch = 128
 
   config.inner.warmup_steps = 500

@@ -89,6 +89,8 @@ class _Reader:
     """Returns the windows at consecutive positions of a lane."""
     ahead = max(self._order.group_size // 4, len(positions))
     warm = self._begin + WARM_UP * (self._order.group_size + ahead)
+    if self._stream.cache.supply:  # A syncer may keep each request waiting.
+      warm = 0
     in_blocks = self._fetches_blocks and lane == self._lane
     requests = []
     for position in positions:

@@ -1,11 +1,11 @@
-"""A bounded local cache of byte ranges of objects in a bucket.
+"""A bounded local cache of byte ranges of objects in a bucket or at a syncer.
 
 The processes of a machine share one folder. Each range is a file that appears
 by an atomic rename, so a partial download is never read. File locks, which end
 with their process, keep two processes from downloading the same range.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 import contextlib
 import hashlib
 import logging
@@ -105,7 +105,14 @@ def _locked(file: pathlib.Path) -> Iterator[int]:
 class RangeCache:
   """Keeps at most `limit` bytes, and evicts the least recently used pieces."""
 
-  def __init__(self, folder: pathlib.Path, limit: int):
+  def __init__(
+    self,
+    folder: pathlib.Path,
+    limit: int,
+    supply: Callable[[Piece], bytes] | None = None,
+  ):
+    """`supply` downloads the pieces of objects that are in no bucket."""
+    self.supply = supply
     self.limit = limit
     self._folder = folder
     self._pieces = folder / 'pieces'
@@ -136,7 +143,7 @@ class RangeCache:
       found = self.find(piece, start, stop)
       if found is not None:
         return found
-      data = download(piece)
+      data = (self.supply or download)(piece)
       if _on_disk(len(data)) <= self.limit:
         with self._writing():
           self._keep(piece, data)

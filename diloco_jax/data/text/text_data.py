@@ -20,6 +20,7 @@ from diloco_jax.data.text.corpus import TRAIN
 from diloco_jax.data.text.token_cache import chat_building
 from diloco_jax.data.text.token_cache import damage
 from diloco_jax.data.text.token_cache import folders
+from diloco_jax.data.text.token_cache import supplied
 from diloco_jax.host.fs import locations
 from diloco_jax.migrations import whole_corpus
 
@@ -263,8 +264,11 @@ class TextData:
       root = (folders.cache_folder if is_remote else folders.preferred)(
         self.options
       )
+      elsewhere = supplied.find(source.options.path)
       cache = remote.RangeCache(
-        root / 'remote', int(self.options.cache_gib * 2**30)
+        root / 'remote',
+        int(self.options.cache_gib * 2**30),
+        elsewhere.download if elsewhere else None,
       )
       self._streams[key] = token_stream.TokenStream(
         made, split, self._vocab, cache

@@ -5,9 +5,11 @@ import pathlib
 from typing import Any
 
 from diloco_jax import errors
+from diloco_jax.config.schema import RunConfig
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
+from diloco_jax.runs.directory import shared_corpus
 from diloco_jax.telemetry import logs
 from diloco_jax.transport import grpc
 from diloco_jax.transport import grpc_server
@@ -34,6 +36,14 @@ def listen(
     shard: whose syncer this is.
     host: to listen on; '': launch.address.
   """
+  endpoint = _serve(run, workdir, shard, host)
+  endpoint.supply = shared_corpus.Supplier(run, workdir)
+  return endpoint
+
+
+def _serve(
+  run: RunConfig, workdir: pathlib.Path, shard: int, host: str
+) -> grpc_server.ServerEndpoint:
   token = discovery.read_token(RunDir(workdir).token)
   authorize = functools.partial(invitations.authorize, workdir, token)
   before = discovery.address_path(workdir, shard)

@@ -21,6 +21,7 @@ from diloco_jax.config import overrides
 from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.data.text.token_cache import supplied
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
@@ -48,7 +49,9 @@ from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
 from diloco_jax.runs.directory import report
+from diloco_jax.runtimes.processes import restarting
 from diloco_jax.sites import connection
+from diloco_jax.sites import corpus
 from diloco_jax.sites import following
 from diloco_jax.sites import local_files
 from diloco_jax.sites import supplies
@@ -178,6 +181,20 @@ class _Participant(contextlib.ExitStack):
         local_files.supplied(run, dict(self._given), ask, workdir)
       )
 
+  def find_data(self, run: RunConfig) -> None:
+    """Reads the syncer's corpus from now on, if it is shared and none is named."""
+    access = self.access
+    if invitations.reads_data(access.credential.encode()):
+      if not run.names_own_data:
+        syncer = corpus.Syncer(
+          access,
+          _transport_options(self._given),
+          run.sync.limits.alone_s,
+          process.is_stopping,
+        )
+        self.enter_context(supplied.standing_in(syncer.sources()))
+        logs.remark('data', "reading the run's tokens from the syncer")
+
   def fetch_model_state(self) -> pathlib.Path:
     """Returns a folder with the syncer's newest model state, if it has one."""
     folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
@@ -286,6 +303,7 @@ class _Incarnations:
     self._kept_in = pathlib.Path(str(workdir)) if is_local else None
     self._endpoint, self._run = self._connect()
     process.choose_log(self._run, 'island', self._index)
+    restarting.supervisor.on_config(self._run)
     self._first_branch = self._run.branch.identity
     self._files = me.fetch_files(self._run, self._kept_in)
     self._has_own_data: bool | None = None
@@ -378,6 +396,7 @@ class _Incarnations:
       clock=RealClock(),
       run_id=me.access.run_id,
       should_leave=lambda: me.leave[0] if me.leave else '',
+      on_step=restarting.supervisor.on_step,
       peers=peers,
       has_own_data=self._has_own_data,
       is_invited=bool(me.access.name),
@@ -404,6 +423,9 @@ def _prepare_data(
 ) -> bool | None:
   """Tokenizes this host's data, and returns whether it differs from the run's."""
   user_code.load(_needed_code(run, task))
+  me.find_data(run)
+  if task is None:
+    corpus.check_present(run)
   own = user_objects.with_reader_of(run, task or assembly.make_task(run))
   return start_up.prepare_data(
     run, own, 'this island', me.run_fingerprint, is_invited=bool(me.access.name)
@@ -467,6 +489,8 @@ def evaluate(
     folder = staged or pathlib.Path(
       me.enter_context(tempfile.TemporaryDirectory())
     )
+    me.find_data(run)
+    corpus.check_present(run)
     task = start_up.evaluation_task(run)
     evaluation = evaluator_role.open_evaluation(
       run,

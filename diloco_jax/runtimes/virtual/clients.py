@@ -108,8 +108,8 @@ def _surely_arrives(run: RunConfig, island: int) -> bool:
   stays = conditions.pool(run)
   arrival = min(x.begin for x in stays if x.island == island)
   busy_s = sum(max(0.0, min(x.end, arrival) - x.begin) for x in stays)
-  own = (overrides.of_island(run, k).launch for k in range(run.places))
-  step_s = min(conditions.step_s_of(x) / x.speed for x in own)
+  own = (overrides.of_island(run, k) for k in range(run.places))
+  step_s = min(conditions.step_s_of(x) / x.launch.speed for x in own)
   return busy_s / step_s < 0.9 * run.islands * (run.steps - run.branch.step)
 
 

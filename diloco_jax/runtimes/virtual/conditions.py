@@ -15,6 +15,7 @@ from diloco_jax.config.schema import LaunchOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.planner import stand_in
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.runs import assembly
@@ -109,6 +110,12 @@ def _ratio(
   return size / (_VALUE_BYTES * sum(partition.sizes))
 
 
+def _parameters(planned: Layout) -> int:
+  """Returns the size of the model that the links carry."""
+  scale = stand_in.scale(planned.run, planned.partition, 'f32')
+  return round(scale * sum(planned.partition.sizes))
+
+
 def applied(calm: Scenario, planned: Layout) -> Scenario:
   """Returns a scenario with the run's codecs and links."""
   run, partition = planned.run, planned.partition
@@ -117,6 +124,8 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
     upload_ratio=_ratio(partition, methods.upload(run)),
     download_ratio=_ratio(partition, methods.download(run)),
     whole_ratio=0.5 if run.sync.download == 'bf16' else 1.0,
+    upload_scale=stand_in.scale(run, partition, methods.upload(run)),
+    scale=stand_in.scale(run, partition, methods.download(run)),
   )
   if run.sync.upload_filter:
     sizes = methods.upload_bytes(run, partition)
@@ -127,7 +136,7 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
   if run.preset == presets.DATA_PARALLEL:
     links = [_link(own[0], 0.0)] * run.islands
     step_s = rigid_job.step_s(
-      compute.step_s, links, sum(partition.sizes), run.launch.all_reduce
+      compute.step_s, links, _parameters(planned), run.launch.all_reduce
     )
     compute = dataclasses.replace(compute, step_s=step_s)
   else:
@@ -149,7 +158,7 @@ def as_rigid_job(
   scenario: Scenario, planned: Layout, compute_s: Sequence[float]
 ) -> Scenario:
   """Combines the workers' faults, links and seconds per step into those of a job."""
-  run, size = planned.run, sum(planned.partition.sizes)
+  run, size = planned.run, _parameters(planned)
   links = [
     _link(overrides.of_island(run, k).launch, 0.0) for k in range(run.islands)
   ]
@@ -178,22 +187,25 @@ def as_rigid_job(
   )
 
 
-def step_s_of(launch: LaunchOptions) -> float:
-  return launch.step_floor_ms / 1000 or STEP_S
+def step_s_of(run: RunConfig) -> float:
+  """Returns the simulated time of a step, without `launch.speed`."""
+  if run.launch.stand_in_for and not run.launch.step_floor_ms:
+    return stand_in.step_s(run)
+  return run.launch.step_floor_ms / 1000 or STEP_S
 
 
 def scenario_of(planned: assembly.Layout) -> Scenario:
   """A calm world: equal islands, fast links, no faults."""
   run = planned.run
-  step_s = step_s_of(run.launch)
+  step_s = step_s_of(run)
   count = run.places if run.follows_trace else run.island_count
-  own = [overrides.of_island(run, k).launch for k in range(count)]
+  own = [overrides.of_island(run, k) for k in range(count)]
   return Scenario(
     seed=run.seed,
     settings=planned.settings,
     compute=ComputeSettings(
       step_s=step_s,
-      speeds=tuple(x.speed * (step_s / step_s_of(x)) for x in own),
+      speeds=tuple(x.launch.speed * (step_s / step_s_of(x)) for x in own),
       encode_s=0.01 * step_s,
       merge_s=0.01 * step_s,
     ),
@@ -237,8 +249,8 @@ def configured(
   )
   if not run.is_rigid:
     return scenario
-  workers = [overrides.of_island(run, k).launch for k in range(run.islands)]
-  compute_s = [step_s_of(x) / x.speed for x in workers]
+  workers = [overrides.of_island(run, k) for k in range(run.islands)]
+  compute_s = [step_s_of(x) / x.launch.speed for x in workers]
   return as_rigid_job(scenario, planned, compute_s)
 
 

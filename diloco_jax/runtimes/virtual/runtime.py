@@ -97,6 +97,7 @@ class Virtual(execution_lib.Runtime):
     asked = clients.fitted(run, task, folder)
     run = branch_start.pinned(virtual_runs.resumed(asked, folder), None)
     self._faults = conditions.faults(run)
+    conditions.step_s_of(run)  # It checks `launch.stand_in_for`.
     clients.check(run, task)
     with compile_cache.using(shared_cache.folder()):  # The checks compile too.
       self._checked = virtual_runs.check(asked, run, task, folder, params)
@@ -215,7 +216,7 @@ def _tell_of_trace(run: RunConfig) -> None:
       'setup',
       f'the trace lasts {trace.last_change(stays):,.6g} simulated seconds, with up'
       f' to {1 + max(x.island for x in stays)} islands; a step takes'
-      f' {conditions.step_s_of(run.launch):g} s',
+      f' {conditions.step_s_of(run):g} s',
     )
 
 

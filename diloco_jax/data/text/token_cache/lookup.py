@@ -23,6 +23,7 @@ from diloco_jax.data.text.token_cache import chat_building
 from diloco_jax.data.text.token_cache import folders
 from diloco_jax.data.text.token_cache import manifest
 from diloco_jax.data.text.token_cache import prepared
+from diloco_jax.data.text.token_cache import supplied
 from diloco_jax.data.text.token_cache import writer
 from diloco_jax.data.text.token_cache.manifest import Manifest
 from diloco_jax.errors import Problem
@@ -92,7 +93,8 @@ def _open_prepared(options: DataOptions) -> Manifest | None:
   if locations.is_url(path) and re.search(r'[*?\[]', path):
     return None
   root = prepared.root_of(path).removesuffix(f'/{manifest.FILE}')
-  made = prepared.stored(root)
+  elsewhere = supplied.find(path)
+  made = elsewhere.manifest if elsewhere else prepared.stored(root)
   if made is None:
     prepared.check_not_unfinished(root)
     return None

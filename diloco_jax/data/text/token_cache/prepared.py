@@ -52,6 +52,11 @@ def stored(root: str) -> Manifest | None:
       return None
 
 
+def is_self_contained(made: Manifest) -> bool:
+  """Returns whether all shards are files that `tokenize` writes into its folder."""
+  return all(writer.SHARD.fullmatch(x.name) for x in made.train + made.test)
+
+
 def check_sizes(made: Manifest) -> None:
   """Raises UserError if a local shard is missing or too short."""
   for shard in made.train + made.test:

@@ -24,7 +24,7 @@ from diloco_jax.host.fs import disk
 
 CHECKPOINT_S = 2.0
 _CHECKPOINT = '.checkpoint.json'
-_SHARD = re.compile(r'(train|test)-\d{6}\.tokens')
+SHARD = re.compile(r'(train|test)-\d{6}\.tokens')
 
 
 @dataclasses.dataclass(slots=True)
@@ -103,7 +103,7 @@ def is_own(name: str) -> bool:
     return name.startswith(
       (f'.{manifest.FILE}.', f'.{_CHECKPOINT.lstrip(".")}.')
     )
-  return name in (manifest.FILE, _CHECKPOINT) or bool(_SHARD.fullmatch(name))
+  return name in (manifest.FILE, _CHECKPOINT) or bool(SHARD.fullmatch(name))
 
 
 def discard(folder: pathlib.Path) -> None:
@@ -190,7 +190,7 @@ class Writer:
     for file in self._folder.iterdir():
       if file in sizes:
         os.truncate(file, sizes[file])
-      elif _SHARD.fullmatch(file.name):
+      elif SHARD.fullmatch(file.name):
         file.unlink()
     return True
 

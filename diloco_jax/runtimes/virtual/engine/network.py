@@ -54,6 +54,9 @@ class NetworkSettings:
   # Each way of the syncer's link, which the queued transfers share; 0: any.
   syncer_bandwidth: float = 0.0
   whole_ratio: float = 1.0  # The size of a version that is sent whole.
+  # Factors of the contributions and of all other payloads, for a stand-in.
+  upload_scale: float = 1.0
+  scale: float = 1.0
   state_ratio: float = 2.0  # The size of a peer's state relative to the model.
   model_state_size: int = 0  # The float32 values of it that are model state.
 
@@ -263,6 +266,11 @@ class Network:
 
   def _size(self, message: m.Message) -> float:
     """Returns the size of a payload in float32 values."""
+    is_upload = isinstance(message, m.Contribution)
+    scale = self.settings.upload_scale if is_upload else self.settings.scale
+    return scale * self._own_size(message)
+
+  def _own_size(self, message: m.Message) -> float:
     match message:
       case m.Contribution(fragment=p) if sizes := self.settings.upload_sizes:
         return sizes[message.island % len(sizes)][p % len(self._sizes)]
