@@ -306,6 +306,9 @@ SUBCOMMANDS = {
       flag('workdir', _DIR,
            "Receives the island's event log and metrics and, with --index, its "
            "checkpoints. It may be the syncer's gs:// or s3:// URL."),
+      flag('wait_s', _number(float, 1),
+           'Exit with 2 after waiting this long for a syncer, whose run may '
+           'have ended. By default, it keeps waiting.'),
       *_PROCESS,
     ),
     ('invite|token_file',),

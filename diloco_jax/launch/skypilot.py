@@ -21,6 +21,9 @@ from diloco_jax.host.fs import locations
 from diloco_jax.launch.cloud import services
 
 SECRET = 'DILOCO_JAX_INVITATION'
+WAIT_S = (
+  1800  # A replacement that comes after the run's end must not wait forever.
+)
 _FLAG = '--skypilot'
 # The island gets the inviting machine's versions of these.
 _PINNED = ('jax', 'flax', 'optax', 'orbax-checkpoint', 'grain')
@@ -95,6 +98,7 @@ def _job(run: RunConfig, island: int, wheel: pathlib.Path) -> dict[str, object]:
     'run': (
       f'cd && umask 077 && printenv {SECRET} > island.invite && unset {SECRET} && '
       f'{services.PYTHON} -m diloco_jax island --invite=island.invite --workdir=island'
+      f' --wait_s={WAIT_S}'
     ),
   }
 

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+from pydoc_data.topics import topics
 import re
 import shutil
 import site
@@ -12,6 +13,8 @@ import sys
 import sysconfig
 import venv
 
+import portpicker
+import psutil
 import pytest
 import yaml
 
@@ -230,35 +233,78 @@ def test_the_guide_to_pretraining(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures('activated')
-@pytest.mark.extended
-def test_the_tutorial_of_two_sites(tmp_path):
-  data, serve, invite, *sites, evaluate = blocks('two_sites.md', 'bash')
-  run('bash', '-ec', data, cwd=tmp_path)
-  (config,) = blocks('two_sites.md', 'python')
-  (tmp_path / 'two_sites.py').write_text(config, 'utf-8')
+def test_from_text_to_a_model_with_a_crash(tmp_path, monkeypatch):
+  """The islands have empty folders, and one of them is SkyPilot's job."""
+  monkeypatch.setenv('JAX_DISABLE_MOST_OPTIMIZATIONS', '1')
+  monkeypatch.setenv('XDG_CACHE_HOME', str(tmp_path / 'cache'))
+  small = 'toy --config.steps=192 --config.model.depth=1 --config.data.batch=4'
+  plan, tokenize, _, invite, join, use, _ = (
+    x.replace('125m', small).replace('islands=3', 'islands=2')
+    for x in blocks('rented_gpus.md', 'bash')
+  )
+  home, first, second = (tmp_path / x for x in ('home', 'first', 'second'))
+  for folder in home / 'text', first, second:
+    folder.mkdir(parents=True)
+  (home / 'text/topics.txt').write_text(''.join(topics.values()), 'utf-8')
+  serve = run('bash', '-ec', plan.replace('=200', '=1e5'), cwd=home)
+  address = f'127.0.0.1:{portpicker.pick_unused_port()}'
+  serve = serve.splitlines()[-1].replace('HOST:8476', address)
+  run('bash', '-ec', tokenize, cwd=home)
   with contextlib.ExitStack() as stack:
 
-    def terminal(command):
+    def terminal(command, folder, **variables):
       process = subprocess.Popen(
-        ['bash', '-c', f'exec {command}'], cwd=tmp_path, env=environment(),
+        ['bash', '-c', command], cwd=folder, env=environment() | variables,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
       )  # fmt: skip
       stack.enter_context(process)
       stack.callback(process.kill)
       return process
 
-    syncer = terminal(serve)
+    local = (
+      '--config.launch.address=127.0.0.1 --config.launch.step_floor_ms=100'
+    )
+    syncer = terminal(f'exec {serve} {local}', home)
     assert any('invite each participant' in x for x in syncer.stdout)
-    run('bash', '-ec', invite, cwd=tmp_path)
-    for process in [*map(terminal, sites), syncer]:
-      output = process.communicate(timeout=600)[0]
-      assert process.returncode == 0, output
-  for name in ('english', 'code'):
-    assert f'({name}): 2.00 epochs' in output
-  loss = re.search(
-    '^loss: (.*)', run('bash', '-ec', evaluate, cwd=tmp_path), re.M
-  )
-  assert float(loss[1]) < 3
+    run('bash', '-ec', invite, cwd=home)
+    shutil.copy(home / 'first.invite', first)
+    other = invite.replace('first', 'second').strip() + ' --skypilot=job.yaml'
+    run('bash', '-ec', other, cwd=home)
+    job = yaml.safe_load((home / 'job.yaml').read_text())
+    (wheel,) = job['file_mounts'].values()
+    venv.create(second / 'env', symlinks=True)
+    pip = (sys.executable, '-m', 'pip', f'--python={second}/env/bin/python')
+    run(
+      *pip,
+      'install',
+      '--no-deps',
+      '--no-index',
+      '--no-compile',
+      wheel,
+      cwd=second,
+    )
+    borrow_dependencies(second / 'env')
+    secrets = dict.fromkeys(
+      job['secrets'], (home / 'second.invite').read_text()
+    )
+    islands = [
+      terminal(f'exec {join}', first),
+      terminal(job['run'], second, HOME=str(second), **secrets),
+    ]
+    assert any(' | live islands 2' in x for x in syncer.stdout)
+    (child,) = psutil.Process(islands[0].pid).children()
+    child.kill()
+    outputs = [x.communicate(timeout=300)[0] for x in (syncer, islands[1])]
+    assert (syncer.returncode, islands[1].returncode) == (0, 0), outputs
+    assert any('it restarts in' in x for x in islands[0].stdout)
+    assert any('tokens from the syncer' in x for x in islands[0].stdout)
+  assert re.search(r'tokens/s \| \w+ left', outputs[0])
+  assert 'held-out loss' in outputs[1]
+  evaluated = run('bash', '-ec', use, cwd=home)
+  assert float(re.search('^bits_per_byte: (.*)', evaluated, re.M)[1]) < 3.5
+  assert (home / 'my_model/tokenizer.json').is_file()
+  status = run('diloco-jax', 'status', '--workdir=run', '--text', cwd=home)
+  assert 'step 192/192' in status
 
 
 OWN_MODEL = """

@@ -7,9 +7,9 @@ import optax
 import pytest
 
 from diloco_jax import config as config_lib
+from diloco_jax.algorithm import parameter_copies
 from diloco_jax.protocol import messages as m
 from diloco_jax.runs import assembly
-from diloco_jax.training import optimizer_state
 from diloco_jax.training import starting
 
 TOWARD_THE_START = optax.GradientTransformation(
@@ -61,4 +61,4 @@ def test_a_merge_does_not_move_the_reference(wrap, rejoins):
   ],
 )
 def test_the_copies_of_other_optimizers_follow_merges(tx):
-  assert not optimizer_state.references(tx, {'w': jnp.ones(2)}, ())
+  assert not parameter_copies.references(tx, {'w': jnp.ones(2)}, {})

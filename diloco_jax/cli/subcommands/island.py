@@ -1,6 +1,7 @@
 """`island`: join a syncer's run as one island and train until it ends."""
 
 from collections.abc import Sequence
+import math
 
 from absl import flags
 
@@ -18,4 +19,5 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
     given=list(parser.settings(args).items()),
     rank=args.rank,
     coordinator=args.coordinator or '',
+    wait_s=args.wait_s or math.inf,
   )

@@ -118,6 +118,7 @@ class _Participant(contextlib.ExitStack):
       self.access = invitations.Access(address, token, run_id, index)
     self.leave: list[str] = []  # Reasons to leave the run.
     self.follows = False  # Whether it restarts when the run's settings change.
+    self.wait_s = math.inf  # For a syncer that does not answer.
     self._given = given
     # A syncer of several shards has several addresses, and the first serves files.
     self._first = self.access.address.partition(',')[0]
@@ -143,7 +144,7 @@ class _Participant(contextlib.ExitStack):
       (k, overrides.as_json(x)) for k, x in given if k not in code
     )
     run = client.ask_config(
-      endpoint, address=address, given=as_json, timeout_s=math.inf
+      endpoint, address=address, given=as_json, timeout_s=self.wait_s
     )
     user_code.trust_given(run, code)
     if self.follows:
@@ -240,6 +241,7 @@ def join(
   task: Any = None,
   rank: int = 0,
   coordinator: str = '',
+  wait_s: float = math.inf,
 ) -> int:
   """Train as one island of the run at an address, to its end.
 
@@ -257,6 +259,7 @@ def join(
     task: what is trained; None: what the run's configuration names.
     rank: of this process among the `mesh.processes` of the island.
     coordinator: HOST:PORT of the first of them; '': the platform knows.
+    wait_s: How long it waits for a syncer before it raises a UserError.
 
   Raises:
     UserError: the address, the token, a setting or the layout does not fit.
@@ -267,7 +270,7 @@ def join(
     raise UserError([Problem('--index', 'nothing', expected, '')])
   platforms.warn_of_missing_extras()
   me = _Participant(address, token_file, invite, given, index)
-  me.follows = True
+  me.follows, me.wait_s = True, wait_s
   with process.ending_at_once(), me:
     try:
       code = _Incarnations(me, workdir, task).train(rank, coordinator)

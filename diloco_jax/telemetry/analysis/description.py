@@ -22,6 +22,7 @@ OPTIMIZERS = {
   'des_loc': (_ADAMW, 'SGD'),
   'scaffold': (_ADAMW, 'SGD'),
   'qsr': (_ADAMW, 'SGD'),
+  'spes': (_ADAMW, 'SGD that blends similar experts'),
   'splus': ('SPlus and AdamW', _NESTEROV),
   'fedasync': (_ADAMW, 'FedAsync'),
   'fedbuff': (_ADAMW, 'FedBuff'),

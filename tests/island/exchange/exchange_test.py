@@ -136,7 +136,7 @@ class WarmUpTest(absltest.TestCase):
   def test_equal_fragments_share_their_programs(self):
     host = {f'layer_{k}': np.full((4, 3), k, np.float32) for k in range(4)}
     fragments = Fragments(A.partition(host, 4))
-    self.assertLen(set(fragments.devices.boundary.programs), 1)
+    self.assertLen(set(fragments.devices.boundary.programs_of()), 1)
 
 
 class ShardingTest(absltest.TestCase):

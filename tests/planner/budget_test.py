@@ -1,0 +1,179 @@
+"""`plan` fits a run to a link and a budget, and a small model stands in for it."""
+
+import json
+import math
+import pathlib
+import shlex
+
+import pytest
+
+import diloco_jax
+from diloco_jax import config as config_lib
+from diloco_jax import launch
+from diloco_jax import main
+from diloco_jax.config import pretraining
+from diloco_jax.config.builtin import pretrain
+from diloco_jax.config.builtin import pretrain_1b
+from diloco_jax.errors import UserError
+from diloco_jax.planner import estimate
+from diloco_jax.planner import gpu_compiler
+from diloco_jax.runs import assembly
+from diloco_jax.sweeps import design
+from experiments.benchmarks.gpu import models
+from experiments.benchmarks.gpu import rows
+from tests.comparisons import regression
+
+TOY = '--config=pretrain:toy', '--config.model.depth=1'
+MEASURED = pathlib.Path(models.__file__).parents[1] / 'planned_run.json'
+
+
+@pytest.fixture
+def plan(capfd, monkeypatch):
+  monkeypatch.setattr(gpu_compiler, 'is_installed', lambda: False)
+
+  def call(*words):
+    code = main.main(['', 'plan', *words])
+    out, err = capfd.readouterr()
+    return err if code == 2 else json.loads(out) if '--json' in words else out
+
+  return call
+
+
+@pytest.mark.parametrize('size', pretraining.SHAPES)
+def test_each_size_keeps_its_tokens_on_any_islands(size):
+  config = pretrain.get_config(size)
+  run = config_lib.resolve(config)
+  shapes = assembly.param_shapes(assembly.make_task(run), 0)
+  parameters = sum(assembly.layout(run, shapes).partition.sizes)
+  named = float(size[:-1]) * {'m': 1e6, 'b': 1e9}[size[-1]]
+  assert parameters == pytest.approx(named, rel=0.06)
+  for config.islands in (1, 3, 4, 16):
+    run = config_lib.resolve(config)
+    tokens = run.islands * run.steps * run.data.batch * run.data.sequence
+    assert tokens / parameters == pytest.approx(20, rel=0.01)
+
+
+def test_the_rules_give_the_values_of_pretrain_1b():
+  ruled, own = pretrain.get_config('1b'), pretrain_1b.get_config()
+  assert ruled.data.batch == own.data.batch
+  assert ruled.inner.muon_lr == own.inner.muon_lr
+  assert ruled.steps == pytest.approx(own.steps, rel=0.02)
+  assert ruled.inner.warmup_steps == pytest.approx(own.inner.warmup_steps, 0.1)
+
+
+@pytest.mark.parametrize(
+  ('flag', 'cause'),
+  [
+    ('--config=pretrain:7b', 'none of 20m, 60m'),
+    ('--price=-1', '--price'),
+    ('--price=nan', '--price'),
+    ('--hours=0', '--hours'),
+    ('--link_mbps=inf', '--link_mbps'),
+    ('--link_mbps=fast', '--link_mbps'),
+    ('--topology=rtx9999:1', 'l40s:1'),
+    ('--topology=0gb-1tflops:1', '48gb-362tflops:1'),
+    ('--hours=1', 'add --topology'),
+  ],
+)
+def test_bad_questions_name_their_cause(plan, flag, cause):
+  assert cause in plan(*TOY, flag)
+
+
+@pytest.mark.integration
+def test_the_printed_command_runs_the_planned_run(plan, monkeypatch):
+  flags = '--topology=24gb-1tflops:1', '--link_mbps=1', '--config.islands=3'
+  found = plan(*TOY, *flags, '--json')
+  assert (
+    found['advised_bits_per_s']['island']
+    <= 1e6
+    < (
+      found['advised_bits_per_s']['island']
+      * found['period']
+      / (found['period'] - 8)
+    )
+  )
+  assert found['totals']['seconds'] == pytest.approx(
+    found['steps'] * found['step_s'], rel=0.25
+  )
+  served = []
+  monkeypatch.setattr(launch, 'serve', lambda run, *_, **__: served.append(run))
+  main.main(shlex.split(found['command']))
+  (run,) = served
+  assert (run.sync.period, run.steps) == (found['period'], found['steps'])
+  text = plan(*TOY, *flags, '--price=3600', '--config.sync.period=8')
+  assert 'TOO MUCH for your link' in text and 'an assumed 40%' in text
+  assert 'which cost' in text
+
+
+@pytest.mark.integration
+def test_hours_choose_the_size_and_a_small_gpu_gets_microbatches(plan):
+  text = plan('--config=pretrain', '--topology=4gb-100tflops:1', '--hours=0.3')
+  assert 'the largest size that finishes is 20m' in text
+  assert '--config=pretrain:20m --config.inner.accumulate=' in text
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('job', ['178m-muon', '1b-adamw'])
+def test_the_measured_speed_is_that_of_the_rows(job):
+  size, optimizer = job.split('-')
+  settings = {'inner.optimizer': optimizer, 'mesh.topology': 'h200:1'}
+  run = config_lib.resolve(models.MODELS[size].config(settings))
+  found = estimate.traced_plan(run)
+  (row,) = (x for x in rows.read(rows.RECORDED) if x['job'] == f'step-{job}')
+  assert 'measured' in found.speed_source
+  assert found.step_tokens / found.step_s == pytest.approx(
+    row['tokens_per_s'], 0.15
+  )
+
+
+def test_the_recorded_predictions_are_within_a_tenth():
+  for row in json.loads(MEASURED.read_text()):
+    assert row['plan'] == pytest.approx(row['real'], rel=0.1)
+    assert row['stand_in']['period_steps'] == pytest.approx(
+      row['real']['period_steps'], rel=0.1
+    )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('preset', ['diloco', 'data_parallel'])
+def test_a_stand_in_takes_as_long_as_the_other_models_messages(preset):
+  original = pretrain.get_config('toy')
+  original.islands, original.mesh.topology = 2, '1gb-1tflops:1'
+  planned = estimate.traced_plan(config_lib.resolve(original))
+  settings = {'islands': 2, 'steps': 16, 'preset': preset}
+  settings |= {'launch.stand_in_for': 'pretrain:toy@1gb-1tflops:1'}
+  settings |= {'launch.bandwidth_mbps': 1.0}
+  if preset == 'diloco':
+    settings |= {'sync.period': 4}
+  summary = diloco_jax.run(
+    regression.Task(), regression.config_of(settings), 'virtual'
+  ).summary
+  message_s = 32 * planned.parameters / 1e6
+  messages = 16 if preset == 'data_parallel' else 2 * 4
+  assert summary['train_s'] == pytest.approx(
+    16 * planned.step_s + messages * message_s, rel=0.15
+  )
+
+
+def test_a_stand_in_needs_a_step_time():
+  config = regression.config_of({'launch.stand_in_for': 'pretrain:toy'})
+  with pytest.raises(UserError, match='write pretrain:toy@h100:1'):
+    diloco_jax.run(regression.Task(), config, 'virtual')
+
+
+@pytest.mark.parametrize(
+  ('layers', 'step_ms'),
+  [
+    ([{'data.batch': 16}], 4000),
+    ([{'data.sequence': 32}], 250),
+    ([{'data.batch': 16, 'launch.step_floor_ms': 100.0}], 100),
+    ([{'launch.step_floor_ms': 100.0}, {'data.batch': 16}], 400),
+    ([{'data.batch': 2}, {'launch.step_floor_ms': 100.0}], 50),
+    ([{'inner.lr': 0.1}], 0),
+  ],
+)
+def test_a_step_is_proportional_to_its_tokens(layers, step_ms):
+  base = config_lib.default_config()
+  base.data.batch = 4
+  run = design.of_arm(base, 'arm', layers, 0)
+  assert math.isclose(run.config.launch.step_floor_ms, step_ms)

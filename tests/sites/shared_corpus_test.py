@@ -1,0 +1,196 @@
+"""A syncer serves its token ranges to those who were invited with them."""
+
+import contextlib
+import dataclasses
+import json
+import pickle
+import time
+from unittest import mock
+
+import numpy as np
+import pytest
+import yaml
+
+from diloco_jax import config as config_lib
+from diloco_jax import main
+from diloco_jax.config import serialization
+from diloco_jax.data import provenance
+from diloco_jax.data.samples import Lease
+from diloco_jax.data.text import text_data
+from diloco_jax.data.text.token_cache import manifest
+from diloco_jax.data.text.token_cache import supplied
+from diloco_jax.errors import UserError
+from diloco_jax.launch import skypilot
+from diloco_jax.roles import process
+from diloco_jax.run_dir import RunDir
+from diloco_jax.runs.directory import invitations
+from diloco_jax.runs.directory import listening
+from diloco_jax.sites import advertising
+from diloco_jax.sites import corpus
+from diloco_jax.transport import grpc_server
+from diloco_jax.transport import reading
+
+SHARD = 'train-000000.tokens'
+
+
+def command(*words):
+  return main.main(['', *words])
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  for name, first in ('a', 0), ('b', 50_000):
+    lines = map(str, range(first, first + 20_000))
+    (tmp_path / f'{name}.txt').write_text('\n'.join(lines))
+  mixture = '--config.data.mixture=2 a.txt, 1 b.txt'
+  assert command('tokenize', '--config=tiny', mixture, '--out=tokens') == 0
+  config = config_lib.default_config()
+  config.data.mixture = '2 tokens/a, 1 tokens/b'
+  config.data.cache_dir = str(tmp_path / 'cache')
+  config.launch.transport.tls = False
+  return config_lib.resolve(config)
+
+
+@contextlib.contextmanager
+def serving(run, folder):
+  """Yields the syncer's endpoint, without its state machine."""
+  folder.mkdir()
+  serialization.save(run, folder)
+  RunDir(folder).token.write_text('0' * 32)
+  provenance.record(
+    RunDir(folder).provenance, data=run.data, tokenizer_path='', base=None
+  )
+  with contextlib.closing(listening.listen(run, folder)) as endpoint:
+    public = {'address': endpoint.address, 'certificate': '', 'server_name': ''}
+    with mock.patch.object(advertising, 'recorded', return_value=public):
+      yield endpoint
+
+
+def invited(run, name, *flags):
+  words = '--workdir=run', f'--name={name}', f'--out={name}', *flags
+  assert command('invite', *words) == 0
+  access = invitations.read(name)._replace(name='')  # Loopback has no TLS here.
+  return corpus.Syncer(access, run.launch.transport, 0.0, process.is_stopping)
+
+
+def batches(run):
+  data = text_data.TextData(run.data, 256)
+  made = data.training(Lease(1, 4, 0, -1), 0)
+  made = pickle.loads(pickle.dumps(made))  # As a data worker gets it.
+  found = [next(made)['tokens'] for _ in range(5)]
+  return data.fingerprint(), [*found, next(data.held_out('test'))['tokens']]
+
+
+def test_a_bare_machine_gets_the_same_batches(run, tmp_path, monkeypatch):
+  fingerprint, local = batches(run)
+  with serving(run, tmp_path / 'run'):
+    syncer = invited(run, 'with', '--share_data')
+    (tmp_path / 'bare').mkdir()
+    monkeypatch.chdir(tmp_path / 'bare')
+    with pytest.raises(
+      UserError, match=r'data\.mixture.*copy it.*--share_data'
+    ):
+      corpus.check_present(run)
+    with supplied.standing_in(syncer.sources()):
+      corpus.check_present(run)
+      theirs, shared = batches(run)
+  assert theirs == fingerprint
+  np.testing.assert_array_equal(shared, local)
+
+
+def test_only_the_manifests_ranges_go_only_to_the_invited(run, tmp_path):
+  size = (tmp_path / 'tokens/a' / SHARD).stat().st_size
+  (tmp_path / 'tokens/a/train-000001.tokens').write_text('not listed')
+  with serving(run, tmp_path / 'run'):
+    syncer, other = (
+      invited(run, 'with', '--share_data'),
+      invited(run, 'without'),
+    )
+    assert syncer._ask(['tokens/a', SHARD, 0, 4]) == b'0\n1\n'
+    for request in [
+      ['tokens/a', '../../run/token', 0, 4],
+      ['tokens/a', str(tmp_path / 'run/token'), 0, 4],
+      ['tokens/a', 'train-000001.tokens', 0, 4],
+      ['tokens/a', manifest.FILE, 0, 4],
+      ['run', SHARD, 0, 4],
+      ['tokens/a', SHARD, -1, 4],
+      ['tokens/a', SHARD, 4, 0],
+      ['tokens/a', SHARD, 0, size + 1],
+      ['tokens/a', SHARD, 0, 1 << 40],
+      ['tokens/a', SHARD, 0.0, 4],
+      {},
+    ]:
+      with pytest.raises(UserError, match=r'request for|range of|no shard has'):
+        syncer._ask(request)
+    entry, _, signature = other.access.credential.rpartition('.')
+    for credential, cause in [
+      (other.access.credential, 'without --share_data'),
+      ('0' * 32, 'without --share_data'),
+      (f'{entry}.data.{signature}', 'altered'),
+    ]:
+      access = other.access._replace(credential=credential)
+      with pytest.raises(UserError, match=cause):
+        dataclasses.replace(other, access=access).sources()
+    assert command('invite', '--workdir=run', '--revoke=with') == 0
+    with pytest.raises(UserError, match='revoked'):
+      syncer._ask(['tokens/a', SHARD, 0, 4])
+
+
+def test_a_range_waits_for_its_islands_fragments(run, tmp_path, monkeypatch):
+  monkeypatch.setattr(grpc_server, 'YIELD_S', 600.0)
+  with serving(run, tmp_path / 'run') as endpoint:
+    syncer = invited(run, 'with', '--share_data')
+    busy = mock.Mock(side_effect=[True, True, False])
+    monkeypatch.setattr(endpoint, '_is_sending_to', busy)
+    syncer.sources()
+    assert busy.call_args_list == [mock.call(syncer.access.island)] * 3
+
+
+def test_an_outage_is_waited_out_for_a_while(run, tmp_path, monkeypatch):
+  with serving(run, tmp_path / 'run') as endpoint:
+    syncer = invited(run, 'with', '--share_data')
+    supply, endpoint.supply = endpoint.supply, None
+    with pytest.raises(OSError, match='sends no data'):
+      syncer.sources()
+    waiting = mock.Mock(sleep=lambda _: setattr(endpoint, 'supply', supply))
+    monkeypatch.setattr(reading, 'time', waiting)
+    patient = dataclasses.replace(syncer, patience_s=time.monotonic())
+    assert len(patient.sources()) == 2
+
+
+def test_a_syncer_cannot_name_an_islands_files(run, tmp_path):
+  text = (tmp_path / 'tokens/a' / manifest.FILE).read_text()
+  answer = json.dumps({'tokens/a': text.replace(SHARD, '/etc/passwd')})
+  syncer = corpus.Syncer(None, run.launch.transport, 0.0, bool)
+  with mock.patch.object(corpus.Syncer, '_ask', return_value=answer):
+    with pytest.raises(UserError, match='outside its folder'):
+      syncer.sources()
+
+
+@pytest.mark.parametrize(
+  ('mixture', 'flag', 'cause'),
+  [
+    ('1 a.txt', '--share_data', 'the output of `diloco-jax tokenize`'),
+    ('', '--share_data', 'a run without text'),
+    ('1 tokens/a', '--skypilot=job.yaml', 'add --share_data'),
+  ],
+)
+def test_a_refused_invitation_is_not_issued(
+  run, tmp_path, capsys, mixture, flag, cause
+):
+  data = dataclasses.replace(run.data, mixture=mixture)
+  with serving(dataclasses.replace(run, data=data), tmp_path / 'run'):
+    assert command('invite', '--workdir=run', '--name=a', '--out=a', flag) == 2
+  assert cause in capsys.readouterr().err
+  assert not (tmp_path / 'a').exists()
+
+
+def test_a_skypilot_job_has_no_secret(run, tmp_path, capsys):
+  with serving(run, tmp_path / 'run'):
+    syncer = invited(run, 'a', '--share_data', '--skypilot=job.yaml')
+  text = (tmp_path / 'job.yaml').read_text()
+  job, signature = yaml.safe_load(text), syncer.access.credential[-64:]
+  assert signature not in text + capsys.readouterr().out
+  assert job['secrets'] == {skypilot.SECRET: None}
+  assert [x[-4:] for x in job['file_mounts'].values()] == ['.whl']
