@@ -1,5 +1,6 @@
 """The time, traffic and cost of a whole run, and the exchange that fits a link."""
 
+import bisect
 from collections.abc import Collection
 import dataclasses
 import math
@@ -18,7 +19,7 @@ class Totals(NamedTuple):
   """What a run takes if nothing fails, without compilation and evaluations.
 
   Attributes:
-    seconds: The time from the first step until the last merge has arrived.
+    seconds: The time from the start until the last merge has arrived.
     chip_hours: The same for all chips together.
     period_s: The time between two merges of a fragment.
     bytes_up: The bytes that all islands upload.
@@ -63,12 +64,14 @@ def totals(run: RunConfig, plan: Plan, link: links_lib.Links | None) -> Totals:
   ):  # The islands do not wait, and merge less often.
     seconds = periods * steps_s + transfer_s
     periods = periods * steps_s / period_s + 1  # With the final merges.
+  first = 0 if plan.makes_start else plan.whole_download
+  seconds += first / rate
   return Totals(
     seconds=seconds,
     chip_hours=seconds * plan.islands * plan.chips / 3600,
     period_s=period_s,
     bytes_up=round(periods * plan.islands * plan.upload),
-    bytes_down=round(periods * plan.islands * plan.download),
+    bytes_down=round(plan.islands * (first + periods * plan.download)),
     is_link_bound=transfer_s > steps_s,
   )
 
@@ -92,9 +95,9 @@ def smaller_codecs(run: RunConfig, given: Collection[str]) -> dict[str, str]:
 def fitting_period(plan: Plan, link: links_lib.Links) -> int:
   """Returns the shortest period, from the plan's own, that the links carry."""
   fragments = len(plan.fragments)
-  stride = max(plan.stride, int(plan.stride * shortfall(plan, link)) - 1)
-  while (
-    shortfall(dataclasses.replace(plan, period=stride * fragments), link) > 1
-  ):
-    stride += 1
-  return stride * fragments
+
+  def fits(period: int) -> bool:
+    return shortfall(dataclasses.replace(plan, period=period), link) <= 1
+
+  periods = range(plan.period, 1 << 40, fragments)
+  return periods[bisect.bisect_left(periods, True, key=fits)]

@@ -77,7 +77,9 @@ class LanguageModelTask(TextTask):
     if tokenizer.is_bytes(self.data.tokenizer):
       return int(mask.sum())
     known = tokenizer.load(self.data.tokenizer)
-    return len(known.decode(targets[mask].tolist()).encode())
+    # A row may begin or end within a character, whose bytes are then replaced.
+    text = known.decode(targets[mask].tolist()).replace('\ufffd', '?')
+    return len(text.encode())
 
   def sample(
     self,

@@ -2,7 +2,7 @@
 
   python -m experiments.benchmarks.planned_run
 
-It needs `tc`, user namespaces and about six minutes. Three invited islands with emulated
+It needs `tc`, user namespaces and about ten minutes. Three invited islands with emulated
 steps read the syncer's corpus. One link fits the period, and the other is too slow for
 it. The results go to planned_run.json.
 """
@@ -18,23 +18,27 @@ import types
 
 from ml_collections import ConfigDict
 
-from diloco_jax.config.builtin import pretrain
+from diloco_jax import config as config_lib
+from diloco_jax.run_dir import RunDir
+from diloco_jax.telemetry.event_log import tape
 from experiments import results
 from experiments.benchmarks.peers_lib import isolation
 from experiments.benchmarks.peers_lib import links
 
-ISLANDS, LINKS_MBPS = 3, (4.0, 0.6)
+ISLANDS, LINKS_MBPS = 3, (4.0, 0.8)
 _PROGRAM = (sys.executable, '-m', 'diloco_jax')
 
 
-def get_config(width: str = '256') -> ConfigDict:
+def get_config(width: str = '384') -> ConfigDict:
   """Returns a model whose steps take little of their emulated time."""
-  config = pretrain.get_config('toy')
-  config.islands, config.steps = ISLANDS, 480
+  config = config_lib.default_config()
+  config.islands, config.steps = ISLANDS, 384
   config.model.width = int(width)
+  config.model.vocab, config.sync.fragments = 1024, 8
+  config.sync.upload = config.sync.download = 'int4'
   config.data.batch, config.data.sequence = 1, 16
-  config.launch.step_floor_ms = 250.0
-  config.metrics.eval_on, config.metrics.status_port = 'auto', -1
+  config.launch.step_floor_ms = 400.0
+  config.metrics.eval_on, config.metrics.status_port = 'evaluator', -1
   config.metrics.final_eval_tokens = 256
   return config
 
@@ -49,8 +53,10 @@ def _output(*words: str) -> str:
 
 def _figures(run: pathlib.Path) -> dict[str, float]:
   summary = json.loads((run / 'summary.json').read_text('utf-8'))
+  lines = [*tape.iterate_tape(RunDir(run).syncer_tape, events=False)]
+  times = [x['t_s'] for x in lines if x['kind'] in ('admitted', 'finished')]
   return {
-    'seconds': summary['train_s'],
+    'seconds': times[-1] - times[0],
     'bytes_up': summary['bytes_up'],
     'bytes_down': summary['bytes_down'],
     'period_steps': summary['effective_h'],

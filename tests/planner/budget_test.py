@@ -107,7 +107,7 @@ def test_the_printed_command_runs_the_planned_run(plan, monkeypatch):
 
 @pytest.mark.integration
 def test_hours_choose_the_size_and_a_small_gpu_gets_microbatches(plan):
-  text = plan('--config=pretrain', '--topology=4gb-100tflops:1', '--hours=0.3')
+  text = plan('--config=pretrain', '--topology=1gb-100tflops:1', '--hours=0.3')
   assert 'the largest size that finishes is 20m' in text
   assert '--config=pretrain:20m --config.inner.accumulate=' in text
 
@@ -149,9 +149,10 @@ def test_a_stand_in_takes_as_long_as_the_other_models_messages(preset):
     regression.Task(), regression.config_of(settings), 'virtual'
   ).summary
   message_s = 32 * planned.parameters / 1e6
-  messages = 16 if preset == 'data_parallel' else 2 * 4
+  # The last exchange follows the last step.
+  messages = 16 if preset == 'data_parallel' else 2 * 3
   assert summary['train_s'] == pytest.approx(
-    16 * planned.step_s + messages * message_s, rel=0.15
+    16 * planned.step_s + messages * message_s, rel=0.02
   )
 
 

@@ -163,9 +163,11 @@ def test_a_syncer_cannot_name_an_islands_files(run, tmp_path):
   text = (tmp_path / 'tokens/a' / manifest.FILE).read_text()
   answer = json.dumps({'tokens/a': text.replace(SHARD, '/etc/passwd')})
   syncer = corpus.Syncer(None, run.launch.transport, 0.0, bool)
-  with mock.patch.object(corpus.Syncer, '_ask', return_value=answer):
-    with pytest.raises(UserError, match='outside its folder'):
-      syncer.sources()
+  with (
+    mock.patch.object(corpus.Syncer, '_ask', return_value=answer),
+    pytest.raises(UserError, match='outside its folder'),
+  ):
+    syncer.sources()
 
 
 @pytest.mark.parametrize(

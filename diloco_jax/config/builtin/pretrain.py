@@ -24,7 +24,6 @@ def get_config(size: str = '125m') -> ConfigDict:
   config.sync.period = 48
   config.sync.fragments = 8
   pretraining.apply_recipe(config)
-  config.metrics.eval_on = 'island'  # The syncer's machine may have no GPU.
   if size != pretraining.TOY:
     config.inner.bf16 = True
     config.mesh.data = 1
