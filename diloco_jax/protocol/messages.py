@@ -123,7 +123,7 @@ class Progress(NamedTuple):
 # The version of the messages and of the rules. It rises with every change after which
 # an event log would replay differently. Each log records it, and a syncer refuses an
 # island that has another one.
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 # In `Superseded`: the island has no successor, and should join again.
 FORGOTTEN = 2**31 - 1
 
