@@ -136,7 +136,7 @@ class SizeTest(absltest.TestCase):
   def test_the_readme_and_the_manual_are_short(self):
     words = {x: len(x.read_text('utf-8').split()) for x in PAGES}
     self.assertLessEqual(words[ROOT / 'README.md'], 900)
-    self.assertLessEqual(sum(words.values()), 58_000)
+    self.assertLessEqual(sum(words.values()), 56_000)
 
 
 if __name__ == '__main__':

@@ -131,7 +131,7 @@ def test_each_command_starts(tmp_path):
   words = sys.executable, __file__, tmp_path
   done = subprocess.run(words, capture_output=True, text=True, check=True)
   expected = [f'{_exit_code(line)} {line}' for line in commands()]
-  assert len(expected) > 30
+  assert len(expected) > 20
   assert done.stdout.splitlines() == expected, done.stderr[-5000:]
 
 

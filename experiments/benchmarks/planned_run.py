@@ -56,7 +56,7 @@ def _figures(run: pathlib.Path) -> dict[str, float]:
   lines = [*tape.iterate_tape(RunDir(run).syncer_tape, events=False)]
   times = [x['t_s'] for x in lines if x['kind'] in ('admitted', 'finished')]
   return {
-    'seconds': times[-1] - times[0],
+    'seconds': times[-1] - times[ISLANDS - 1],
     'bytes_up': summary['bytes_up'],
     'bytes_down': summary['bytes_down'],
     'period_steps': summary['effective_h'],
@@ -71,12 +71,20 @@ def _real(folder: pathlib.Path, flags: list[str], mbps: float) -> None:
   processes = [subprocess.Popen([*_PROGRAM, *words])]
   while socket.socket().connect_ex((_host(), 8476)):
     time.sleep(1)
-  for k, prefix in enumerate(prefixes):
-    invitation = folder / f'{k}.invite'
+  for k in range(ISLANDS):
     _output(
-      'invite', workdir, f'--name={k}', f'--out={invitation}', '--share_data'
+      'invite',
+      workdir,
+      f'--name={k}',
+      f'--out={folder}/{k}.invite',
+      '--share_data',
     )
-    words = ['island', f'--invite={invitation}', f'--workdir={folder}/{k}']
+  for k, prefix in enumerate(prefixes):
+    words = [
+      'island',
+      f'--invite={folder}/{k}.invite',
+      f'--workdir={folder}/{k}',
+    ]
     words.append(f'--config.data.cache_dir={folder}/cache{k}')
     processes.append(subprocess.Popen([*prefix, *_PROGRAM, *words]))
   assert {x.wait() for x in processes} == {0}

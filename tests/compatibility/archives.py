@@ -29,8 +29,13 @@ ARCHIVE = 'runs.tar.xz'
 # The folder of each release, from the oldest to the newest.
 RELEASES = (
   'v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495',
-  'bf78f2da', '3482ee0d', '4fe3ef9f', '8392a734',
+  'bf78f2da', '3482ee0d', '4fe3ef9f', '8392a734', 'ed7a9df1',
 )  # fmt: skip
+
+
+def reference(case):
+  """Returns the release whose reading of a stored run is recorded as the right one."""
+  return max(case.partition('/')[0], '8392a734', key=RELEASES.index)
 
 
 def unpack(release, folder):

@@ -1,10 +1,10 @@
-"""Every stored run of every release is read as version 0.10.0 reads it.
+"""Every stored run of every release is read as version 0.10.0 or its own release reads it.
 
 Each run loads, reports and exports, and all its event logs are read. Reading
 changes no file. Each stored sweep keeps its finished runs.
 
-`every_run.json` holds what version 0.10.0 does. This command records it with
-that release's package from git's history:
+`every_run.json` holds what those releases do. This command records the runs that it
+lacks, with their packages from git's history:
 
   python -m tests.compatibility.every_run_test --record
 """
@@ -38,7 +38,6 @@ from tests.compatibility import first_steps
 from tests.telemetry import whole_runs
 
 RECORDED = archives.HERE / 'every_run.json'
-RELEASE = '8392a734'
 TOTALS = (
   'status', 'global_step', 'merges', 'inner_steps_total', 'tokens_trained',
   'tokens_merged',
@@ -82,6 +81,8 @@ SWEEPS = {
   '8392a734/sweep': users('sweep'),
   '8392a734/bucket_sweep': users('sweep', takes_workdir=True),
   '8392a734/tune': users('tune'),
+  'ed7a9df1/sweep': users('sweep'),
+  'ed7a9df1/tune': users('tune'),
 }
 
 
@@ -280,7 +281,7 @@ def test_the_tables_list_every_stored_run_and_sweep():
 @pytest.mark.parametrize(
   'case', [with_marks(x) for x in recorded() if x not in SWEEPS]
 )
-def test_a_run_is_read_as_in_version_0_10(case):
+def test_a_run_is_read_as_in_its_reference(case):
   expected, found = recorded()[case], read_run(case)
   # Merging LoRA's adapters into the weights rounds differently on other CPUs.
   assert found.pop('export') == pytest.approx(expected.pop('export'), abs=1e-4)
@@ -293,10 +294,12 @@ def test_a_sweep_keeps_its_finished_runs(case):
 
 
 def record():
-  """Writes what version 0.10.0 does, with one line for each run or sweep."""
+  """Writes what the releases do, with one line for each run or sweep."""
   runs = [x for release in archives.RELEASES for x in stored_runs(release)]
-  found = {x: releases.call(RELEASE, read_run, x) for x in runs}
-  found |= {x: releases.call(RELEASE, repeat_sweep, x) for x in SWEEPS}
+  found = recorded()
+  for case in [x for x in (*runs, *SWEEPS) if x not in found]:
+    function = repeat_sweep if case in SWEEPS else read_run
+    found[case] = releases.call(archives.reference(case), function, case)
   lines = (f' "{k}": {json.dumps(x)}' for k, x in found.items())
   RECORDED.write_text('{\n' + ',\n'.join(lines) + '\n}\n')
 

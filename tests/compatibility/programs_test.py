@@ -77,13 +77,11 @@ class Break(NamedTuple):
   new: str
 
 
-BREAKS = (
-  Break('muloco', 'commands.txt', '--config=muloco ', '--config=muon_int4 '),
-)
+BREAKS: tuple[Break, ...] = ()
 
-VERSION = '0.10.0'
+VERSION = '0.11.0'
 ROOT = pathlib.Path(__file__).parents[2]
-PROGRAMS = archives.HERE / '8392a734' / 'programs'
+PROGRAMS = archives.HERE / 'ed7a9df1' / 'programs'
 EXAMPLES = pathlib.Path('experiments/bring_your_own')
 TIMEOUT_S = 300
 # What a reader types for the placeholders whose form is checked.
@@ -390,7 +388,7 @@ class UntimedProgramsTest(ProgramCase):
   def test_a_dirichlet_split(self):
     x = np.random.default_rng(0).normal(size=(400, 2)).astype(np.float32)
     y = np.int32(x[:, 0] > 0)
-    split = execute('docs/tasks', 3)['dirichlet_batches']
+    split = execute('docs/tasks', 4)['dirichlet_batches']
     training_batches = split(x, y, 8, clients=2, alpha=1.0)
 
     def batches(name, lease):
@@ -456,7 +454,7 @@ class TimedProgramsTest(ProgramCase):
 
   def test_a_syncer_with_pretrained_weights(self):
     weights = "def load_pretrained(): return {'w': np.float32([5, 5])}"
-    self.save('mine.py', 'import numpy as np', weights, blocks('docs/tasks')[4])
+    self.save('mine.py', 'import numpy as np', weights, blocks('docs/tasks')[6])
     config = short_config(AVERAGING | {'islands': 1, 'task': 'mine:pretrained'})
     self.serve_in_background()
     launch.serve(config_lib.resolve(config), 'run')
@@ -562,7 +560,7 @@ class LongProgramsTest(ProgramCase):
   def test_the_extensions_and_the_arms_of_a_sweep(self):
     config, *module = blocks('docs/extending').values()
     self.save('my_config.py', config)
-    self.save('mine.py', blocks('docs/tasks')[2], *module)
+    self.save('mine.py', blocks('docs/tasks')[3], *module)
     self.save('arms.py', blocks('docs/sweeps')[1])
     self.command(
       'sweep', '--config=my_config.py', '--workdir=sweep', '--config.steps=24',

@@ -1,4 +1,4 @@
-"""Each stored run resumes with the state with which version 0.10.0 resumes it.
+"""Each stored run resumes with the state with which its `archives.reference` does.
 
 A resume can lose an optimizer state or a data position, and still end with the
 status `ok`. So these tests compare what enters each island's first step, and
@@ -6,8 +6,8 @@ what the syncer has restored; see `first_steps.py`. A finished run resumes with
 more steps. A setting that selects an old behavior is named only where the
 package still has it, and where the run was started with it.
 
-`first_steps.json` holds what version 0.10.0 does. This command records it with
-that release's package from git's history, for all runs or the named ones:
+`first_steps.json` holds what those releases do. This command records it with
+their packages from git's history, for all runs or the named ones:
 
   python -m tests.compatibility.resume_test --record [RELEASE/RUN ...]
 """
@@ -34,7 +34,6 @@ from tests.compatibility import archives
 from tests.compatibility import first_steps
 
 RECORDED = archives.HERE / 'first_steps.json'
-RELEASE = '8392a734'
 # Restoring an island adopts newer fragments, which CPUs may round differently.
 TOLERANCE = 1e-4
 # Today's name of each built-in config that a stored run was started with.
@@ -164,13 +163,13 @@ def has_old_switches():
 
 
 def stored_call(name):
-  """Repeats a call of version 0.10.0's `stored_task.py`."""
+  """Repeats a call of a release's `stored_task.py`."""
   module = importlib.import_module('stored_task')
   module.train(name, **module.old_switches(name) if has_old_switches() else {})
 
 
 def stored_words(name):
-  """Returns a command line of version 0.10.0's `stored_commands.py`."""
+  """Returns a command line of a release's `stored_commands.py`."""
   module = importlib.import_module('stored_commands')
   words = [*module.train(name)]
   if has_old_switches():
@@ -277,15 +276,28 @@ RESUMES = {
   '8392a734/tune': Resume(
     lambda _: importlib.import_module('stored_task').tune()
   ),
+  'ed7a9df1/killed': Resume(lambda x: [stored_words(x)], in_processes=True),
+  'ed7a9df1/muon': STORED,
+  'ed7a9df1/isotropic': STORED,
+  'ed7a9df1/topk': STORED,
+  'ed7a9df1/fedbuff': STORED,
+  'ed7a9df1/text_job': STORED._replace(participants=2),
+  'ed7a9df1/virtual': Resume(stored_call),
+  'ed7a9df1/job': Resume(stored_call, participants=2),
+  'ed7a9df1/program': Resume(stored_call),
+  'ed7a9df1/references_threads': Resume(stored_call),
+  'ed7a9df1/tune': Resume(
+    lambda _: importlib.import_module('stored_task').tune()
+  ),
 }  # fmt: skip
 # CI resumes these, which cover each old format once. The others are `extended`.
 IN_CI = (
   'v0_1_0/run:threads', 'f1fb748/bucket', 'c79ef4d/unfinished', 'd643459/sites',
   '6b95758/sharded:threads', 'fb0ec495/branch', 'bf78f2da/parallel',
-  '3482ee0d/parallel', '4fe3ef9f/islands', '4fe3ef9f/job', '8392a734/killed',
+  '3482ee0d/parallel', '4fe3ef9f/islands', '4fe3ef9f/job', 'ed7a9df1/killed',
   '8392a734/muloco', '8392a734/revision_2', '8392a734/revision_7_job',
   '8392a734/reader_1_program', '8392a734/legacy_muon', '8392a734/virtual',
-  '8392a734/references_virtual', '8392a734/tune',
+  '8392a734/references_virtual', '8392a734/tune', 'ed7a9df1/topk',
 )  # fmt: skip
 
 
@@ -337,7 +349,7 @@ def with_marks(case):
 
 
 @pytest.mark.parametrize('case', [with_marks(x) for x in RESUMES])
-def test_a_run_resumes_as_in_version_0_10(case):
+def test_a_run_resumes_as_in_its_reference(case):
   found = {name: x['found'] for name, x in differences(case).items()}
   islands = range(RESUMES[case].participants - 1) if case in SHARED_STEP else ()
   assert found == {f'island_{k}.step': SHARED_STEP[case] for k in islands}
@@ -386,9 +398,9 @@ def test_a_lost_outer_momentum_is_noticed():
 
 
 def record(cases):
-  """Writes what version 0.10.0 does, with one line for each participant."""
+  """Writes what the releases do, with one line for each participant."""
   known = json.loads(RECORDED.read_text()) if RECORDED.exists() else {}
-  known |= {x: releases.call(RELEASE, observe, x) for x in cases}
+  known |= {x: releases.call(archives.reference(x), observe, x) for x in cases}
   blocks = []
   for case in filter(known.__contains__, RESUMES):
     lines = (f'  "{k}": {json.dumps(x)}' for k, x in known[case].items())

@@ -12,7 +12,6 @@ from experiments.studies.elasticity import report as elasticity
 from experiments.studies.links import report as links
 from experiments.studies.methods import report
 from experiments.studies.methods import run
-from experiments.studies.pace import run as pace
 from experiments.studies.traces import report as traces
 
 
@@ -35,7 +34,6 @@ def table(page):
     (elasticity, 'elasticity/README.md', 9),
     (links, 'links/README.md', 3),
     (traces, 'traces/README.md', 10),
-    (pace, 'pace/README.md', 6),
   ],
 )
 def test_the_page_has_the_rows_of_its_data(study, page, count):

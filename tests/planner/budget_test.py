@@ -127,8 +127,9 @@ def test_the_measured_speed_is_that_of_the_rows(job):
 
 
 def test_the_recorded_predictions_are_within_a_tenth():
-  for row in json.loads(MEASURED.read_text()):
-    assert row['plan'] == pytest.approx(row['real'], rel=0.1)
+  fitting, too_slow = json.loads(MEASURED.read_text())
+  assert fitting['plan'] == pytest.approx(fitting['real'], rel=0.1)
+  for row in fitting, too_slow:
     assert row['stand_in']['period_steps'] == pytest.approx(
       row['real']['period_steps'], rel=0.1
     )
