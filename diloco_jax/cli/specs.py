@@ -443,7 +443,7 @@ SUBCOMMANDS = {
     'step, on any machine. With --topology, the mesh and the microbatches are '
     'fitted to it. With --grid, --arms, --seeds or --baseline, it '
     'plans all runs of that sweep instead, and scales nothing.',
-    '1 if a run does not fit in the memory of a chip or a host',
+    '1 if a run does not fit in the memory of a chip or a host, or its link',
   ),
   'benchmark': Subcommand(
     "Check and time a training step on this machine's devices.",

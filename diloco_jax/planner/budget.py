@@ -12,6 +12,8 @@ from diloco_jax.planner.estimate import Plan
 from diloco_jax.protocol import settings
 
 CODECS = ('sync.upload', 'sync.download')
+# A proposed period is at most DiLoCo's own, and leaves the run this many periods.
+PERIOD_MAX, PERIODS_MIN = 500, 20
 _LARGER_CODECS = ('f32', 'bf16', 'int8')
 
 
@@ -93,11 +95,14 @@ def smaller_codecs(run: RunConfig, given: Collection[str]) -> dict[str, str]:
 
 
 def fitting_period(plan: Plan, link: links_lib.Links) -> int:
-  """Returns the shortest period, from the plan's own, that the links carry."""
+  """Returns the shortest period, from the plan's own, that the links carry, or the limit."""
   fragments = len(plan.fragments)
 
   def fits(period: int) -> bool:
     return shortfall(dataclasses.replace(plan, period=period), link) <= 1
 
-  periods = range(plan.period, 1 << 40, fragments)
-  return periods[bisect.bisect_left(periods, True, key=fits)]
+  longest = max(plan.period, min(PERIOD_MAX, plan.steps // PERIODS_MIN))
+  periods = range(plan.period, longest + 1, fragments)
+  return periods[
+    bisect.bisect_left(periods, True, hi=len(periods) - 1, key=fits)
+  ]

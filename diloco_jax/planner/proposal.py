@@ -115,7 +115,7 @@ def lines(
   if link is not None:
     verdict = 'fit your link'
     if totals.is_link_bound:
-      verdict = 'are TOO MUCH for your link, so merges are less frequent'
+      verdict = 'are TOO MUCH for your link; a larger size or batch sends less in a second'
     elif budget.shortfall(plan, link) > 1:
       verdict = 'fit your link, but leave little room for recovery'
     yield (

@@ -19,6 +19,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.runs.directory import invitations
+from diloco_jax.runs.directory import shared_corpus
 from diloco_jax.transport import reading
 from diloco_jax.transport.base import TransportOptions
 
@@ -54,15 +55,15 @@ class Syncer:
       ),
     )
 
-  def download(self, path: str, piece: remote.Piece) -> bytes:
+  def download(self, key: str, piece: remote.Piece) -> bytes:
     name = posixpath.basename(piece.url)
-    data = self._ask([path, name, piece.start, piece.stop])
+    data = self._ask([key, name, piece.start, piece.stop])
     if len(data) != piece.stop - piece.start:
       raise OSError(f'The syncer has sent a wrong number of bytes of {name}.')
     return data
 
   def sources(self) -> dict[str, supplied.Source]:
-    """Returns the run's sources by their paths. Raises UserError or OSError."""
+    """Returns the sources that are shared, by their paths. Raises UserError or OSError."""
     found = {}
     for path, text in json.loads(self._ask(None)).items():
       made = manifest.parse(text.encode(), _ROOT)
@@ -70,7 +71,7 @@ class Syncer:
         got = 'a manifest with files outside its folder'
         raise UserError([Problem("the syncer's corpus", got, '', '')])
       found[path] = supplied.Source(
-        made, functools.partial(self.download, path)
+        made, functools.partial(self.download, shared_corpus.key_of(made))
       )
     return found
 

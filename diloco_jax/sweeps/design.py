@@ -8,6 +8,7 @@ import hashlib
 import itertools
 import math
 import pathlib
+import re
 import statistics
 from typing import NamedTuple
 
@@ -41,7 +42,7 @@ EVALUATIONS = 12  # Of a run that does not set metrics.eval_every_steps.
 TOKENS_TOLERANCE, _DRAIN_STEPS = 0.01, 4
 _ALGORITHM = ('method', 'preset', 'sync.', 'outer.')
 _METHOD = (*_ALGORITHM, 'launch.unequal')
-_STEP_TIMES = {'launch.step_floor_ms', 'launch.stand_in_for'}
+_STEP_TIME, _UNEQUAL = 'launch.step_floor_ms', 'launch.unequal'
 _OWN = {'seed': 'use seeds', 'launch.runtime': 'all runs of a sweep share it'}
 
 
@@ -94,6 +95,20 @@ def _made(base: ConfigDict, arm: str, settings: Settings, seed: int) -> Run:
     raise UserError([x._replace(fix=fix) for x in e.problems]) from e
 
 
+def _layer_of(layers: Sequence[Settings], *paths: str) -> Settings:
+  return next((x for x in layers if x.keys() & paths), {})
+
+
+def _growth(base: ConfigDict, layer: Settings, config: ConfigDict) -> float:
+  """Returns a config's tokens in a step, relative to those of a layer on `base`."""
+  names = (
+    x for x in ('batch', 'sequence') if x in base.data and x in config.data
+  )
+  return math.prod(
+    config.data[x] / layer.get(f'data.{x}', base.data[x]) for x in names
+  )
+
+
 def of_arm(
   base: ConfigDict, arm: str, layers: Sequence[Settings], seed: int
 ) -> Run:
@@ -103,24 +118,29 @@ def of_arm(
   """
   settings = {k: x for layer in layers for k, x in layer.items()}
   run = _made(base, arm, settings, seed)
-  timed = next((x for x in layers if not _STEP_TIMES.isdisjoint(x)), {})
-  factor = 1.0
-  for name in ('batch', 'sequence'):
-    if name in base.data and name in run.config.data:
-      factor *= run.config.data[name] / timed.get(
-        f'data.{name}', base.data[name]
-      )
-  if factor == 1 or run.config.launch.runtime == schema.ONE_PROGRAM:
+  launch = run.config.launch
+  if launch.runtime == schema.ONE_PROGRAM:
     return run
-  from diloco_jax.runtimes.virtual import conditions
-
-  # A stand-in's batch, and so its step, may follow the islands too.
+  times: dict[str, object] = {}
+  timed = _layer_of(layers, _STEP_TIME, 'launch.stand_in_for')
+  # The batch of the run that it stands in for may follow the islands.
   islands = timed.get('islands', base.islands)
-  resolved = dataclasses.replace(
-    config_lib.resolve(run.config), islands=islands
-  )
-  step_ms = 1000 * factor * conditions.step_s_of(resolved)
-  return _made(base, arm, settings | {'launch.step_floor_ms': step_ms}, seed)
+  factor = _growth(base, timed, run.config)
+  if factor != 1 or (launch.stand_in_for and islands != run.config.islands):
+    from diloco_jax.runtimes.virtual import conditions
+
+    resolved = dataclasses.replace(
+      config_lib.resolve(run.config), islands=islands
+    )
+    times[_STEP_TIME] = 1000 * factor * conditions.step_s_of(resolved)
+  growth = _growth(base, _layer_of(layers, _UNEQUAL), run.config)
+  if growth != 1 and _STEP_TIME in launch.unequal:
+    times[_UNEQUAL] = re.sub(
+      r'(step_floor_ms\s*=)([^,]+)',
+      lambda x: f'{x[1]}{growth * float(x[2])}',
+      launch.unequal,
+    )
+  return _made(base, arm, settings | times, seed) if times else run
 
 
 def _on_runtime(

@@ -19,7 +19,9 @@ class Participant(NamedTuple):
   )
   name: str
   revoked: bool = False
-  reads_data: bool = False  # Whether the syncer serves it the run's tokens.
+  corpora: str = (
+    ''  # The keys of the token folders that it may read, with hyphens.
+  )
 
 
 def read(workdir: pathlib.Path) -> list[Participant]:
@@ -27,7 +29,7 @@ def read(workdir: pathlib.Path) -> list[Participant]:
   path = RunDir(workdir).participants
   try:
     found = [Participant(**x) for x in json.loads(path.read_bytes())]
-    if any(tuple(map(type, x)) != (int, int, str, bool, bool) for x in found):
+    if any(tuple(map(type, x)) != (int, int, str, bool, str) for x in found):
       raise TypeError('a value has the wrong type')
   except FileNotFoundError:
     return []

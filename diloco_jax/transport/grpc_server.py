@@ -103,7 +103,7 @@ class ServerEndpoint(base.Receiver):
     self._options = options
     self._token = token.encode()
     self._authorize = authorize
-    # Answers a credential's single request, or raises ValueError or UserError.
+    # Answers a credential's single request, or raises an error for `_answer`.
     self.supply: Callable[[bytes, bytes], bytes] | None = None
     self._congestion = congestion.Control()
     self._lock = threading.Lock()
@@ -189,6 +189,8 @@ class ServerEndpoint(base.Receiver):
       return self.supply(token, request)
     except ConnectionRefusedError as e:
       context.abort(grpc.StatusCode.UNAUTHENTICATED, str(e))
+    except LookupError as e:
+      context.abort(grpc.StatusCode.NOT_FOUND, str(e))
     except (UserError, ValueError, RecursionError) as e:
       context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(e))
     raise AssertionError  # `abort` has raised.

@@ -41,7 +41,7 @@ def read(
 
   Raises:
     UserError: The syncer refuses the credential or the request.
-    OSError: It has not answered.
+    OSError: It has not answered, or no longer has what is asked for.
   """
   with _connecting:
     channel = _channel(address, token, options, trust)
@@ -56,7 +56,7 @@ def read(
       if e.code() in _FINAL:
         fix = "ask the run's owner"
         raise UserError([Problem(f'syncer {address}', cause, '', fix)]) from e
-      if should_stop():
+      if e.code() == grpc.StatusCode.NOT_FOUND or should_stop():
         raise OSError(f'The syncer at {address} sends no data: {cause}') from e
       if e.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
         timeout_s *= 2

@@ -81,11 +81,11 @@ def test_bad_questions_name_their_cause(plan, flag, cause):
 
 @pytest.mark.integration
 def test_the_printed_command_runs_the_planned_run(plan, monkeypatch):
-  flags = '--topology=24gb-1tflops:1', '--link_mbps=1', '--config.islands=3'
+  flags = '--topology=24gb-1tflops:1', '--link_mbps=4', '--config.steps=9600'
   found = plan(*TOY, *flags, '--json')
   assert (
     found['advised_bits_per_s']['island']
-    <= 1e6
+    <= 4e6
     < (
       found['advised_bits_per_s']['island']
       * found['period']
@@ -103,6 +103,8 @@ def test_the_printed_command_runs_the_planned_run(plan, monkeypatch):
   text = plan(*TOY, *flags, '--price=3600', '--config.sync.period=8')
   assert 'TOO MUCH for your link' in text and 'an assumed 40%' in text
   assert 'which cost' in text
+  short = plan(*TOY, *flags, '--config.steps=1280', '--link_mbps=0.1', '--json')
+  assert (short['period'], short['command']) == (1280 // 20, None)
 
 
 @pytest.mark.integration
@@ -155,6 +157,20 @@ def test_a_stand_in_takes_as_long_as_the_other_models_messages(preset):
   assert summary['train_s'] == pytest.approx(
     16 * planned.step_s + messages * message_s, rel=0.02
   )
+
+
+def test_a_sweep_keeps_stragglers_and_a_stand_ins_speed():
+  base = config_lib.default_config()
+  base.launch.unequal = '1.launch.step_floor_ms=200,2.launch.speed=0.5'
+  run = design.of_arm(base, 'arm', [{'data.batch': 4 * base.data.batch}], 0)
+  assert (
+    run.config.launch.unequal
+    == '1.launch.step_floor_ms=800.0,2.launch.speed=0.5'
+  )
+  base.launch.unequal, base.launch.stand_in_for = '', 'pretrain:toy@h100:1'
+  runs = [design.of_arm(base, 'arm', [{'islands': x}], 0) for x in (1, 16)]
+  (step_ms,) = {x.config.launch.step_floor_ms for x in runs}
+  assert step_ms > 0
 
 
 def test_a_stand_in_needs_a_step_time():

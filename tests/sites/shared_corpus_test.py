@@ -18,6 +18,7 @@ from diloco_jax.data import provenance
 from diloco_jax.data.samples import Lease
 from diloco_jax.data.text import text_data
 from diloco_jax.data.text.token_cache import manifest
+from diloco_jax.data.text.token_cache import prepared
 from diloco_jax.data.text.token_cache import supplied
 from diloco_jax.errors import UserError
 from diloco_jax.launch import skypilot
@@ -25,6 +26,7 @@ from diloco_jax.roles import process
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import invitations
 from diloco_jax.runs.directory import listening
+from diloco_jax.runs.directory import shared_corpus
 from diloco_jax.sites import advertising
 from diloco_jax.sites import corpus
 from diloco_jax.transport import grpc_server
@@ -107,18 +109,18 @@ def test_only_the_manifests_ranges_go_only_to_the_invited(run, tmp_path):
       invited(run, 'with', '--share_data'),
       invited(run, 'without'),
     )
-    assert syncer._ask(['tokens/a', SHARD, 0, 4]) == b'0\n1\n'
+    key = shared_corpus.key_of(syncer.sources()['tokens/a'].manifest)
+    assert syncer._ask([key, SHARD, 0, 4]) == b'0\n1\n'
     for request in [
-      ['tokens/a', '../../run/token', 0, 4],
-      ['tokens/a', str(tmp_path / 'run/token'), 0, 4],
-      ['tokens/a', 'train-000001.tokens', 0, 4],
-      ['tokens/a', manifest.FILE, 0, 4],
-      ['run', SHARD, 0, 4],
-      ['tokens/a', SHARD, -1, 4],
-      ['tokens/a', SHARD, 4, 0],
-      ['tokens/a', SHARD, 0, size + 1],
-      ['tokens/a', SHARD, 0, 1 << 40],
-      ['tokens/a', SHARD, 0.0, 4],
+      [key, '../../run/token', 0, 4],
+      [key, str(tmp_path / 'run/token'), 0, 4],
+      [key, 'train-000001.tokens', 0, 4],
+      [key, manifest.FILE, 0, 4],
+      [key, SHARD, -1, 4],
+      [key, SHARD, 4, 0],
+      [key, SHARD, 0, size + 1],
+      [key, SHARD, 0, 1 << 40],
+      [key, SHARD, 0.0, 4],
       {},
     ]:
       with pytest.raises(UserError, match=r'request for|range of|no shard has'):
@@ -127,14 +129,30 @@ def test_only_the_manifests_ranges_go_only_to_the_invited(run, tmp_path):
     for credential, cause in [
       (other.access.credential, 'without --share_data'),
       ('0' * 32, 'without --share_data'),
-      (f'{entry}.data.{signature}', 'altered'),
+      (f'{entry}.{key}.{signature}', 'altered'),
     ]:
       access = other.access._replace(credential=credential)
       with pytest.raises(UserError, match=cause):
         dataclasses.replace(other, access=access).sources()
     assert command('invite', '--workdir=run', '--revoke=with') == 0
     with pytest.raises(UserError, match='revoked'):
-      syncer._ask(['tokens/a', SHARD, 0, 4])
+      syncer._ask([key, SHARD, 0, 4])
+
+
+def test_an_invitation_does_not_cover_later_data(run, tmp_path):
+  public = dataclasses.replace(
+    run, data=dataclasses.replace(run.data, mixture='1 tokens/a')
+  )
+  with serving(public, tmp_path / 'run'):
+    access = invited(public, 'with', '--share_data').access
+  with serving(run, tmp_path / 'branch') as endpoint:
+    access = access._replace(address=endpoint.address)
+    syncer = corpus.Syncer(access, run.launch.transport, 600.0, bool)
+    assert syncer.sources().keys() == {'tokens/a'}
+    key = shared_corpus.key_of(prepared.stored('tokens/b'))
+    # After this crash, a restarted island learns the run's new data.
+    with pytest.raises(OSError, match='no longer shares'):
+      syncer._ask([key, SHARD, 0, 4])
 
 
 def test_a_range_waits_for_its_islands_fragments(run, tmp_path, monkeypatch):
@@ -174,7 +192,7 @@ def test_a_syncer_cannot_name_an_islands_files(run, tmp_path):
   ('mixture', 'flag', 'cause'),
   [
     ('1 a.txt', '--share_data', 'the output of `diloco-jax tokenize`'),
-    ('', '--share_data', 'a run without text'),
+    ('', '--share_data', 'a run without data'),
     ('1 tokens/a', '--skypilot=job.yaml', 'add --share_data'),
   ],
 )

@@ -82,8 +82,7 @@ def issue(
     expected = f'1 to {NAME_MAX} printable characters'
     raise UserError([Problem('--name', repr(name[:100]), expected, '')])
   public, run = _advertised(workdir), serialization.load(workdir)
-  if shares_data:
-    shared_corpus.manifests(run, workdir)
+  corpora = shared_corpus.grant(run, workdir) if shares_data else ''
   if job is not None:
     skypilot.check(run, job, shares_data=shares_data)
   token = discovery.read_token(RunDir(workdir).token)
@@ -95,7 +94,7 @@ def issue(
       _free_island(workdir, run.lanes + run.sync.spare_islands, known),
       _next_serial(known),
       name,
-      reads_data=shares_data,
+      corpora=corpora,
     )
     access = invitations.Access(
       credential=invitations.credential(token, who),
@@ -130,7 +129,7 @@ def _how(run: RunConfig, who: Participant, out: pathlib.Path) -> str:
   code = user_code.flags(user_code.named(run, user_code.ISLAND_SETTINGS))
   words = [shlex.quote(f'--invite={out.name}'), '--workdir=island', *code]
   needs = ''
-  if not extensions.is_path(run.task) and not who.reads_data:
+  if not extensions.is_path(run.task) and not who.corpora:
     if not run.data_source:
       words.append('--config.data.path=THEIR_DATA')
     elif ':' not in run.data_source:
@@ -145,7 +144,7 @@ def listing(workdir: pathlib.Path) -> str:
   _advertised(workdir)
   lines = [
     f'island {"?" if x.island < 0 else x.island}\t{"revoked" if x.revoked else "valid"}\t{x.name}'
-    + '\twith the data' * x.reads_data
+    + '\twith the data' * bool(x.corpora)
     for x in participants.read(workdir)
   ]
   return '\n'.join(lines) or 'nobody is invited'

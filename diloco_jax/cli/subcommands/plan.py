@@ -154,6 +154,9 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   totals = None
   if plan.step_s and not plan.virtual:
     totals = budget.totals(run, plan, question.link)
+  # Otherwise the islands would hardly train one model.
+  if totals and totals.is_link_bound and 'sync.period' not in question.given:
+    fits = False
   command = question.command(found) if fits and not is_tpu else None
   if args.json:
     further = {'totals': totals and totals._asdict(), 'command': command}

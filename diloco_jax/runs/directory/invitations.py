@@ -24,7 +24,6 @@ from diloco_jax.transport.base import Trust
 
 FORMAT = 1
 BYTES_MAX = 1 << 20
-_WITH_DATA = 'data'  # The fourth part of a credential's entry, if it has one.
 
 
 class Access(NamedTuple):
@@ -108,13 +107,13 @@ def _signature(token: str, entry: bytes) -> bytes:
 
 def credential(token: str, who: Participant) -> str:
   entry = f'{who.island}.{who.serial}.{who.name.encode().hex()}'
-  entry += f'.{_WITH_DATA}' * who.reads_data
+  entry += who.corpora and f'.{who.corpora}'
   return f'{entry}.{_signature(token, entry.encode()).decode()}'
 
 
-def reads_data(shown: bytes) -> bool:
-  """Returns whether a credential claims the run's tokens. It verifies nothing."""
-  return shown.split(b'.')[3:-1] == [_WITH_DATA.encode()]
+def corpora_of(shown: bytes) -> str:
+  """Returns the `Participant.corpora` that a credential claims. It verifies nothing."""
+  return b''.join(shown.split(b'.')[3:-1]).decode()
 
 
 @contextlib.contextmanager
@@ -148,7 +147,7 @@ def authorize(workdir: pathlib.Path, token: str, shown: bytes) -> int:
     )
   island, serial, name, *_ = entry.decode().split('.')
   who = Participant(int(island), int(serial), bytes.fromhex(name).decode())
-  who = who._replace(reads_data=reads_data(shown))
+  who = who._replace(corpora=corpora_of(shown))
   known = participants.read(workdir)
   later = [x for x in known if x.serial >= who.serial]
   if any(x.revoked and x.name == who.name for x in later):

@@ -1,7 +1,8 @@
 """The token ranges that a syncer serves to those who are invited with its data.
 
-A request is JSON: `null` for the manifests by their source's path, or the list of such a
-path, a shard's name, and the start and the end of a range of bytes.
+A request is JSON: `null` for the manifests by their source's path, or the list of a
+source's key, a shard's name, and the start and the end of a range of bytes. An invitation
+names its sources by their keys, so it does not cover data that a resume or a branch adds.
 """
 
 import functools
@@ -22,44 +23,68 @@ from diloco_jax.runs.directory import invitations
 RANGE_BYTES_MAX = 1 << 24
 
 
-def manifests(run: RunConfig, workdir: pathlib.Path) -> dict[str, Manifest]:
-  """Returns the manifest of each source. Raises UserError if one cannot be shared."""
-  expected = 'a run whose data.path or data.mixture names local token folders'
-  if not (isinstance(run.data, options.DataOptions) and run.data_source):
-    raise UserError(
-      [Problem('--share_data', 'a run without text', expected, '')]
-    )
+def key_of(made: Manifest) -> str:
+  return made.fingerprint[:16]
+
+
+def _manifests(
+  run: RunConfig, workdir: pathlib.Path
+) -> dict[str, Manifest | None]:
+  """Returns each source's manifest by its path, or None if it cannot be shared."""
+  if not isinstance(run.data, options.DataOptions):
+    return {run.data.path: None}
   located = provenance.located(RunDir(workdir).provenance, run.data)
   assert isinstance(located, options.DataOptions)
   found = {}
   for named, here in zip(
     options.sources(run.data), options.sources(located), strict=True
   ):
-    root = prepared.root_of(here.options.path)
-    made = None if locations.is_url(root) else prepared.stored(root)
-    if made is None or not prepared.is_self_contained(made):
-      fix = 'start the syncer with the output of `diloco-jax tokenize`'
-      raise UserError([Problem('--share_data', root, expected, fix)])
-    found[named.options.path] = made
+    path = here.options.path
+    is_local = path and not locations.is_url(path)
+    made = prepared.stored(prepared.root_of(path)) if is_local else None
+    is_whole = made is not None and prepared.is_self_contained(made)
+    found[named.options.path] = made if is_whole else None
   return found
+
+
+def grant(run: RunConfig, workdir: pathlib.Path) -> str:
+  """Returns the `Participant.corpora` for all sources of a run. Raises UserError."""
+  keys = []
+  for path, made in _manifests(run, workdir).items():
+    if made is None:
+      expected = (
+        'a run whose data.path or data.mixture names local token folders'
+      )
+      fix = 'start the syncer with the output of `diloco-jax tokenize`'
+      got = path or 'a run without data'
+      raise UserError([Problem('--share_data', got, expected, fix)])
+    keys.append(key_of(made))
+  return '-'.join(keys)
 
 
 class Supplier:
   """Answers requests. It opens only the files that a manifest lists."""
 
   def __init__(self, run: RunConfig, workdir: pathlib.Path) -> None:
-    self._manifests = functools.cache(lambda: manifests(run, workdir))
+    self._manifests = functools.cache(lambda: _manifests(run, workdir))
 
   def __call__(self, credential: bytes, request: bytes) -> bytes:
-    """Answers a verified credential. Raises ValueError or UserError."""
-    if not invitations.reads_data(credential):
+    """Answers a verified credential. Raises LookupError, ValueError or UserError."""
+    if not (keys := invitations.corpora_of(credential)):
       raise ValueError('an invitation without --share_data')
-    known = self._manifests()
+    shared = {
+      path: made
+      for path, made in self._manifests().items()
+      if made is not None and key_of(made) in keys.split('-')
+    }
     match json.loads(request):
       case None:
-        return json.dumps({k: x.to_json() for k, x in known.items()}).encode()
-      case [str(path), str(name), int(start), int(stop)] if path in known:
-        return _read(known[path], name, start, stop)
+        return json.dumps({k: x.to_json() for k, x in shared.items()}).encode()
+      case [str(key), str(name), int(start), int(stop)]:
+        for made in shared.values():
+          if key_of(made) == key:
+            return _read(made, name, start, stop)
+        raise LookupError('the run no longer shares these tokens')
     raise ValueError('a request for something other than the shared tokens')
 
 

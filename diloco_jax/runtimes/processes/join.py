@@ -143,8 +143,9 @@ class _Participant(contextlib.ExitStack):
     as_json = tuple(
       (k, overrides.as_json(x)) for k, x in given if k not in code
     )
+    wait_s = min(self.wait_s, restarting.supervisor.wait_s)
     run = client.ask_config(
-      endpoint, address=address, given=as_json, timeout_s=self.wait_s
+      endpoint, address=address, given=as_json, timeout_s=wait_s
     )
     user_code.trust_given(run, code)
     if self.follows:
@@ -185,7 +186,7 @@ class _Participant(contextlib.ExitStack):
   def find_data(self, run: RunConfig) -> None:
     """Reads the syncer's corpus from now on, if it is shared and none is named."""
     access = self.access
-    if invitations.reads_data(access.credential.encode()):
+    if invitations.corpora_of(access.credential.encode()):
       if not run.names_own_data:
         syncer = corpus.Syncer(
           access,
@@ -193,8 +194,9 @@ class _Participant(contextlib.ExitStack):
           run.sync.limits.alone_s,
           process.is_stopping,
         )
-        self.enter_context(supplied.standing_in(syncer.sources()))
-        logs.remark('data', "reading the run's tokens from the syncer")
+        if sources := syncer.sources():
+          self.enter_context(supplied.standing_in(sources))
+          logs.remark('data', "reading the run's tokens from the syncer")
 
   def fetch_model_state(self) -> pathlib.Path:
     """Returns a folder with the syncer's newest model state, if it has one."""

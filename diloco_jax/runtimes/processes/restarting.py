@@ -8,6 +8,7 @@ command kills the island.
 import contextlib
 import dataclasses
 import json
+import math
 import os
 import signal
 import socket
@@ -23,7 +24,9 @@ from diloco_jax.runtimes.processes import supervision
 from diloco_jax.telemetry import logs
 from diloco_jax.telemetry import process_table
 
-_VARIABLE = 'DILOCO_JAX_SUPERVISOR'  # The child's end of the socket.
+# It holds the child's end of the socket, and how long that child waits for a syncer.
+_VARIABLE = 'DILOCO_JAX_SUPERVISOR'
+RESTARTED_WAIT_S = 300.0  # The run may have ended during the crash.
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
 _POLL_S = 0.1
 
@@ -34,10 +37,13 @@ class _Supervisor:
   def __init__(self) -> None:
     self._socket: socket.socket | None = None
     self._has_stepped = False
+    self.wait_s = math.inf  # For the first connection to the syncer.
 
   def attach(self) -> bool:
     """Returns whether this process is a child, and then ties it to its parent."""
-    if descriptor := os.environ.pop(_VARIABLE, ''):
+    if given := os.environ.pop(_VARIABLE, ''):
+      descriptor, wait_s = given.split()
+      self.wait_s = float(wait_s)
       self._socket = own = socket.socket(fileno=int(descriptor))
 
       def watch() -> None:
@@ -46,13 +52,14 @@ class _Supervisor:
         os.kill(os.getpid(), signal.SIGKILL)
 
       threading.Thread(target=watch, name='supervisor', daemon=True).start()
-    return bool(descriptor)
+    return bool(given)
 
   def _send(self, line: str) -> None:
     if self._socket is not None:
       self._socket.sendall(f'{line}\n'.encode())
 
   def on_config(self, run: RunConfig) -> None:
+    self.wait_s = math.inf
     if run.mesh.processes == 1:  # Several must be restarted together.
       self._send(json.dumps(dataclasses.asdict(run.launch.restart)))
 
@@ -95,11 +102,12 @@ class _Island:
   def _start(self) -> None:
     self._socket, theirs = socket.socketpair()
     self._socket.setblocking(False)
+    wait_s = math.inf if self._restarts is None else RESTARTED_WAIT_S
     with theirs:
       theirs.set_inheritable(True)
       self._child = subprocess.Popen(
         [sys.executable, *sys.orig_argv[1:]],
-        env=os.environ | {_VARIABLE: str(theirs.fileno())},
+        env=os.environ | {_VARIABLE: f'{theirs.fileno()} {wait_s}'},
         close_fds=False,  # A flag may name a descriptor, as in /dev/fd/3.
       )
     self._due_s = None

@@ -17,6 +17,7 @@ if not restarting.supervisor.attach():
 log = pathlib.Path('starts')
 with log.open('a') as file:
   file.write('x')
+assert (restarting.supervisor.wait_s < 1000) == (len(log.read_text()) > 1)
 action = sys.argv[len(log.read_text())]
 if action != 'early':
   config = config_lib.default_config()

@@ -1,8 +1,7 @@
 # %% 1
-import optax
-
 import diloco_jax
 from diloco_jax.config.builtin import pretrain_tiny
+import optax
 
 
 def damped(setup, lr=0.01):

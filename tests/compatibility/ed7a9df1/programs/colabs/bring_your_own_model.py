@@ -45,8 +45,6 @@ class DigitsTask:
 
   def inner_optimizer(self, options):
     return optax.adam(2e-3)
-
-
 # %% 4
 import diloco_jax
 from diloco_jax import config as config_lib
@@ -94,13 +92,8 @@ for params in models.values():
 ax.imshow(rows, cmap='Greens', vmin=0, vmax=1.8, aspect='auto')
 for i, j in np.ndindex(5, 10):
   ax.text(j, i, f'{rows[i][j]:.0%}', ha='center', va='center')
-ax.set(
-  title='Held-out accuracy by digit',
-  xlabel='digit',
-  xticks=range(10),
-  yticks=range(5),
-  yticklabels=models,
-)
+ax.set(title='Held-out accuracy by digit', xlabel='digit', xticks=range(10),
+       yticks=range(5), yticklabels=models)
 ax.axhline(3.5, color='white', linewidth=4)
 plt.show()
 # %% 7
@@ -115,8 +108,6 @@ for ax, k in zip(axes, worst):
   ax.imshow(images[test][k], cmap='Greys')
   ax.set_title(f'{labels[test][k]}, not {guess[k]}', fontsize=8)
 plt.show()
-
-
 # %% 8
 def median(deltas, weights):
   return jax.tree.map(

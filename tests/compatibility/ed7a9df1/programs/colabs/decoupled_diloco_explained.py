@@ -30,7 +30,6 @@ gradients = jax.jit(jax.vmap(jax.grad(loss)))
 
 def train(tx, masks=lambda step: {}):
   """Yields the step, the islands' parameters and Θ after each step."""
-
   @jax.jit
   def update(grads, state, params, **masks):
     updates, state = tx.update(grads, state, params, **masks)
@@ -38,14 +37,10 @@ def train(tx, masks=lambda step: {}):
 
   params = jax.tree.map(lambda x: jnp.stack([x] * ISLANDS), initial)
   state = tx.init(params)
-  text = [
-    task.batches('train', Lease(k, ISLANDS, 0, -1)) for k in range(ISLANDS)
-  ]
+  text = [task.batches('train', Lease(k, ISLANDS, 0, -1)) for k in range(ISLANDS)]
   for step in range(1, PERIOD * ROUNDS + 1):
     batches = jax.tree.map(lambda *x: np.stack(x), *map(next, text))
-    params, state = update(
-      gradients(params, batches), state, params, **masks(step)
-    )
+    params, state = update(gradients(params, batches), state, params, **masks(step))
     yield step, params, state.global_params
 
 
@@ -53,12 +48,8 @@ inner, outer = optax.adamw(optax.linear_schedule(0, 5e-3, 20)), optax.sgd(1.0)
 rounds = []
 for step, params, global_params in train(A.diloco(inner, outer, PERIOD)):
   if (step + 1) % PERIOD == 0:  # The next step merges.
-    rounds.append(
-      [
-        jax.tree.map(lambda x, y: x - y[k], global_params, params)
-        for k in range(ISLANDS)
-      ]
-    )
+    rounds.append([jax.tree.map(lambda x, y: x - y[k], global_params, params)
+                   for k in range(ISLANDS)])
 # %% 3
 names = A.leaf_names(initial)
 groups = {
@@ -74,10 +65,8 @@ def tensors(tree, group):
 
 def cosines(deltas, group):
   """Returns the [M, M] cosine similarities of the concatenated tensors."""
-  long = [
-    np.concatenate([x.ravel() for x in tensors(d, group).values()])
-    for d in deltas
-  ]
+  long = [np.concatenate([x.ravel() for x in tensors(d, group).values()])
+          for d in deltas]
   unit = np.stack([x / np.linalg.norm(x) for x in long])
   return unit @ unit.T
 
@@ -88,32 +77,16 @@ for ax, at in zip(axes, (0, ROUNDS - 1)):
   found = cosines(rounds[at], groups['layer matrices'])
   image = ax.imshow(found, vmin=0, vmax=1, cmap='magma')
   for i, j in np.ndindex(found.shape):
-    ax.text(
-      j,
-      i,
-      f'{found[i, j]:.1f}',
-      ha='center',
-      va='center',
-      fontsize=8,
-      color='black' if found[i, j] > 0.6 else 'white',
-    )
-  ax.set(
-    title=f'layers, round {at + 1}',
-    xlabel='island',
-    ylabel='island',
-    xticks=range(ISLANDS),
-    yticks=range(ISLANDS),
-  )
+    ax.text(j, i, f'{found[i, j]:.1f}', ha='center', va='center', fontsize=8,
+            color='black' if found[i, j] > 0.6 else 'white')
+  ax.set(title=f'layers, round {at + 1}', xlabel='island', ylabel='island',
+         xticks=range(ISLANDS), yticks=range(ISLANDS))
 figure.colorbar(image, shrink=0.8)
 for name, group in groups.items():
   means = [cosines(x, group)[others].mean() for x in rounds]
   axes[2].plot(range(1, ROUNDS + 1), means, 'o-', label=name)
-axes[2].set(
-  title='mean over all pairs',
-  xlabel='round',
-  ylabel='cosine similarity',
-  ylim=(0, 1),
-)
+axes[2].set(title='mean over all pairs', xlabel='round', ylabel='cosine similarity',
+            ylim=(0, 1))
 axes[2].legend(fontsize=8)
 plt.show()
 # %% 4
@@ -138,24 +111,15 @@ arrows = {'island 0': a, 'island 1': b}
 arrows |= {name: rule([a, b], [1.0, 1.0]) for name, rule in rules.items()}
 for k, (name, arrow) in enumerate(reversed(arrows.items())):
   x, y = map(float, arrow['v'])
-  axes[0].annotate(
-    '',
-    (x, y),
-    (0, 0),
-    arrowprops={'color': f'C{3 - k}', 'width': 2 + 3 * (k == 1)},
-  )
+  axes[0].annotate('', (x, y), (0, 0),
+                   arrowprops={'color': f'C{3 - k}', 'width': 2 + 3 * (k == 1)})
   axes[0].text(x + 0.04, y - 0.06 * (k == 1), name, color=f'C{3 - k}')
 axes[0].set(xlim=(-0.05, 1.3), ylim=(-0.05, 1.15), title='two example updates')
 for k, (name, ys) in enumerate(lengths.items()):
   axes[1].plot(counts, ys, 'o-', color=f'C{k + 2}', label=name)
 axes[1].plot(counts, [m**-0.5 for m in counts], 'k:', label='1/√M')
-axes[1].set(
-  title='measured pseudo-gradients',
-  xlabel='islands merged, M',
-  ylabel='norm relative to one island',
-  ylim=(0, None),
-  xticks=counts,
-)
+axes[1].set(title='measured pseudo-gradients', xlabel='islands merged, M',
+            ylabel='norm relative to one island', ylim=(0, None), xticks=counts)
 axes[1].legend()
 plt.show()
 # %% 5
@@ -180,17 +144,11 @@ height = slope[0] * (x - MINIMUM[0]) ** 2 + slope[1] * (y - MINIMUM[1]) ** 2
 ax.contourf(x, y, height, 24, cmap='Greys', alpha=0.5)
 ax.plot(*MINIMUM, 'k*', markersize=14, label='minimum')
 ax.plot(*np.stack(path[: CAPTURE + 1]).T, 'o-', color='C0', label='captured')
-ax.plot(
-  *np.stack(path[CAPTURE:]).T,
-  'o--',
-  color='C1',
-  label='trained during the merge',
-)
+ax.plot(*np.stack(path[CAPTURE:]).T, 'o--', color='C1',
+        label='trained during the merge')
 ax.plot(*anchor, 's', color='C0', markersize=10)
 ax.annotate('anchor', anchor, (6, -14), textcoords='offset points')
-ax.plot(
-  *theta, 'D', color='C3', markersize=10, label='overwrite (the merged Θ)'
-)
+ax.plot(*theta, 'D', color='C3', markersize=10, label='overwrite (the merged Θ)')
 moved = np.asarray(ends['rebase'])
 ax.plot(*np.stack([theta, moved]).T, '--', color='C1')
 ax.plot(*moved, 'P', color='C2', markersize=12, label='rebase')
@@ -202,9 +160,7 @@ for name, end in ends.items():
   print(f'{name:10} distance to the minimum: {left:.2f}')
 # %% 6
 held_out = task.batches('test', None)
-held_out = jax.tree.map(
-  lambda *x: np.concatenate(x), *itertools.islice(held_out, 16)
-)
+held_out = jax.tree.map(lambda *x: np.concatenate(x), *itertools.islice(held_out, 16))
 held_out_loss = jax.jit(lambda params: loss(params, held_out))
 
 
@@ -214,14 +170,9 @@ def outage(step):
 
 
 merge = A.radial_directional_mean  # Any function of (deltas, weights) works.
-tx = A.diloco(
-  inner, outer, PERIOD, fragments=4, overlap=2, merge=merge, adopt='rebase'
-)
+tx = A.diloco(inner, outer, PERIOD, fragments=4, overlap=2, merge=merge, adopt='rebase')
 figure, ax = plt.subplots(figsize=(7, 3.2), layout='constrained')
-for name, steps in (
-  ('all islands', train(tx)),
-  ('with an outage', train(tx, outage)),
-):
+for name, steps in (('all islands', train(tx)), ('with an outage', train(tx, outage))):
   curve = {step: held_out_loss(x) for step, _, x in steps if step % PERIOD == 0}
   ax.plot(curve.keys(), curve.values(), 'o-', label=name)
   print(f'{name}: held-out loss {curve[PERIOD * ROUNDS]:.2f}')

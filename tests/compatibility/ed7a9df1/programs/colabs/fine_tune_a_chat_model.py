@@ -66,21 +66,14 @@ for name, rows in sorted(result.history.items()):
   if name.startswith('island'):
     points = [(x['step'], x['loss']) for x in rows if x.get('loss') is not None]
     axes.plot(*zip(*points), '.-', label=name.replace('_', ' '))
-axes.plot(
-  STEPS,
-  result.summary['eval_loss'],
-  'k*',
-  markersize=12,
-  label='held-out loss of the global model',
-)
+axes.plot(STEPS, result.summary['eval_loss'], 'k*', markersize=12,
+          label='held-out loss of the global model')
 axes.set(xlabel='step', ylabel='loss (nats per supervised token)', yscale='log')
 axes.legend()
 plt.show()
 # %% 7
 questions, expected = zip(*held_out[:3])
-answers = diloco_jax.chat(
-  'runs/chat', questions, tokens=16, temperature=0, seed=0
-)
+answers = diloco_jax.chat('runs/chat', questions, tokens=16, temperature=0, seed=0)
 for question, answer, wanted in zip(questions, answers, expected):
   print(f'{question}\n  answer:   {answer}\n  expected: {wanted}')
 # %% 8

@@ -23,17 +23,12 @@ def restart_one_island(running):
     running.start_island(1)
 
 
-result = diloco_jax.run(task, run, runtime='threads', during=restart_one_island)
+result = diloco_jax.run(
+  task, run, runtime='threads', during=restart_one_island
+)
 summary = result.summary
-for key in (
-  'merges',
-  'effective_h',
-  'eval_loss',
-  'tokens_trained',
-  'tokens_merged',
-  'tokens_lost',
-  'faults',
-):
+for key in ('merges', 'effective_h', 'eval_loss', 'tokens_trained',
+            'tokens_merged', 'tokens_lost', 'faults'):
   print(f'{key:16} {summary[key]}')
 # %% 3
 import matplotlib.pyplot as plt
@@ -52,12 +47,8 @@ for name, rows in sorted(result.history.items()):
       xs.append(t), ys.append(loss)
     axes.plot(xs, ys, alpha=0.7, label=name.replace('_', ' '))
 held_out = result.history['evaluator']
-axes.plot(
-  [x['t_s'] for x in held_out],
-  [x['eval_loss'] for x in held_out],
-  'k.-',
-  label='held-out loss of Θ',
-)
+axes.plot([x['t_s'] for x in held_out], [x['eval_loss'] for x in held_out],
+          'k.-', label='held-out loss of Θ')
 axes.set(xlabel='seconds', ylabel='loss (nats per byte)', ylim=(None, 3.6))
 axes.legend()
 plt.show()

@@ -13,9 +13,7 @@ import optax
 
 import diloco_jax
 from diloco_jax import methods
-from diloco_jax.data import samples
-from diloco_jax.data import sources
-
+from diloco_jax.data import samples, sources
 # %% 4
 CONTEXT = 8
 
@@ -33,9 +31,7 @@ class Predictor(nnx.Module):
 
 def loss(model, batch):
   logits = model(batch['context'])
-  return optax.softmax_cross_entropy_with_integer_labels(
-    logits, batch['next']
-  ).mean()
+  return optax.softmax_cross_entropy_with_integer_labels(logits, batch['next']).mean()
 
 
 def rows_of(files, count):
@@ -48,8 +44,6 @@ def rows_of(files, count):
 files = sorted(pathlib.Path(argparse.__file__).parent.glob('[a-z]*.py'))
 training = sources.Arrays(**rows_of(files[::2], 200_000))
 held_out = rows_of(files[1::2], 8192)
-
-
 # %% 5
 def make_task(config):
   def batches(split, lease):
@@ -64,8 +58,6 @@ config = diloco_jax.config.default_config()
 config.islands, config.steps = 4, STEPS
 config.data.batch, config.sync.period = 32, 8
 config.metrics.brief = True
-
-
 # %% 6
 def scale_by_staleness():
   def update(updates, state, params=None, *, contributions, **extra):
@@ -78,8 +70,6 @@ def scale_by_staleness():
 def damped(setup, lr=0.01, outer_lr=1.0):
   outer = optax.chain(scale_by_staleness(), optax.sgd(outer_lr))
   return methods.GALLERY['fedbuff'](setup, lr)._replace(outer=outer)
-
-
 # %% 7
 arms = {
   'Data parallelism': {'method': 'parallel_adamw'},
@@ -88,19 +78,11 @@ arms = {
 }
 scenarios = {'straggler': {'launch.unequal': '3.launch.speed=0.25'}}
 folder = pathlib.Path('runs/paper')
-rows = diloco_jax.tune(
-  config,
-  folder,
-  task=make_task,
-  arms=arms,
-  scenarios=scenarios,
-  trials=TRIALS,
-  seeds=SEEDS,
-)
+rows = diloco_jax.tune(config, folder, task=make_task, arms=arms, scenarios=scenarios, trials=TRIALS, seeds=SEEDS)
 # %% 8
 display.display(display.Markdown((folder / 'table.md').read_text('utf-8')))
 display.display(display.Image(folder / 'loss_by_time.png', width=640))
 # %% 9
 for row in rows:
-  print(f'{row["arm"]}: {row["best"]}, bracketed: {row["bracketed"]}')
+  print(f"{row['arm']}: {row['best']}, bracketed: {row['bracketed']}")
 display.display(display.Image(folder / 'tuning.png'))

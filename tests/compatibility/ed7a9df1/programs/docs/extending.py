@@ -12,8 +12,6 @@ def get_config():
   config.sync.upload = 'mine:Float16'
   config.sync.island_rule = 'mine:island_rule'
   return config
-
-
 # %% 2
 import optax
 
@@ -21,14 +19,10 @@ import optax
 def inner_optimizer(options):
   schedule = optax.cosine_decay_schedule(options.lr, options.total_steps)
   return optax.chain(optax.clip_by_global_norm(1.0), optax.lion(schedule))
-
-
 # %% 3
 def outer_optimizer(options):
   schedule = optax.linear_schedule(options.lr, 0.1, options.total_merges)
   return optax.sgd(schedule, options.momentum, nesterov=True)
-
-
 # %% 4
 import jax
 import jax.numpy as jnp
@@ -38,16 +32,12 @@ def clipped_mean(deltas, weights):
   norms = jnp.stack([optax.tree.norm(x) for x in deltas])
   shares = weights / jnp.maximum(1, norms) / weights.sum()
   return jax.tree.map(lambda *x: jnp.stack(x, -1) @ shares, *deltas)
-
-
 # %% 5
 from diloco_jax import algorithm
 
 
 def island_rule(config):
   return algorithm.island_rules.error_feedback(0.9, config.sync.adopt)
-
-
 # %% 6
 class Float16:
   def encode(self, x):
@@ -55,8 +45,6 @@ class Float16:
 
   def decode(self, arrays, shape):
     return arrays[0].astype(jnp.float32)
-
-
 # %% 7
 class StochasticInt8:
   def init(self, shape):

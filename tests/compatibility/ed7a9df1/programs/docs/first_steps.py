@@ -1,7 +1,6 @@
 # %% 1
-import jax
-
 import diloco_jax
+import jax
 
 task, params = diloco_jax.load('runs/first')
 print(sum(x.size for x in jax.tree.leaves(params)), 'parameters')

@@ -1,6 +1,5 @@
 # %% 1
-from diloco_jax.tasks import LinenTask
-from diloco_jax.tasks import NnxTask
+from diloco_jax.tasks import LinenTask, NnxTask
 
 
 def nnx_loss(model, batch):  # The model is in training or evaluation mode.
@@ -14,8 +13,6 @@ def linen_loss(model, batch, train):  # The model is bound to its variables.
 
 task = NnxTask(lambda rngs: MyNnxModel(rngs), nnx_loss, batches)
 task = LinenTask(MyLinenModel(), linen_loss, batches)
-
-
 # %% 2
 def torch_batches(dataset, size, lease):
   from torch.utils import data
@@ -24,14 +21,11 @@ def torch_batches(dataset, size, lease):
   for epoch in range(10**9):
     sampler.set_epoch(epoch)
     yield from data.DataLoader(dataset, size, sampler=sampler, drop_last=True)
-
-
 # %% 3
 from flax import nnx
 import numpy as np
 
-from diloco_jax.data import samples
-from diloco_jax.data import sources
+from diloco_jax.data import samples, sources
 from diloco_jax.tasks import NnxTask
 
 
@@ -54,13 +48,10 @@ def make_task(config):
   return NnxTask(
     lambda rngs: nnx.Linear(args.features, 1, rngs=rngs), loss, batches
   )
-
-
 # %% 4
 import numpy as np
 
-from diloco_jax.data import samples
-from diloco_jax.data import sources
+from diloco_jax.data import samples, sources
 
 
 def dirichlet_batches(x, y, batch, clients=8, alpha=0.1):
@@ -74,14 +65,10 @@ def dirichlet_batches(x, y, batch, clients=8, alpha=0.1):
     return samples.Batches(source, batch, lease, seed=0)
 
   return training_batches
-
-
 # %% 5
 def sampled_batches(clients, config, lease):
   size, seed = config.data.batch, config.seed
   return samples.Clients(clients, size, lease, seed, steps=8)
-
-
 # %% 6
 from diloco_jax.tasks.parameters_only import ParametersOnly
 

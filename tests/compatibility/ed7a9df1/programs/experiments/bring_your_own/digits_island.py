@@ -2,13 +2,12 @@
 
 from os import environ
 
+import diloco_jax
 import flax.linen as nn
 import jax
 import numpy as np
 import optax
 from sklearn import datasets
-
-import diloco_jax
 
 STEPS = 400
 ROWS = 32
