@@ -52,9 +52,6 @@ def run() -> NoReturn:
     os.environ['JAX_PLATFORMS'] = 'cpu'
   # The first library that logs would otherwise add `WARNING:name:` to every line.
   logging.basicConfig(format='%(message)s')
-  if sys.argv[1:2] == ['island']:
-    from diloco_jax.runtimes.processes import restarting
-
-    if not restarting.supervisor.attach():
-      exiting.run(restarting.supervise_command)
-  exiting.run(main)
+  exiting.run(
+    dispatch.supervised(main) if sys.argv[1:2] == ['island'] else main
+  )

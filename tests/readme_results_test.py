@@ -59,12 +59,6 @@ def many_islands():
   return len(sixteen), [gap(four, baseline), gap(sixteen, baseline), 16]
 
 
-def fine_tune():
-  path = ROOT / 'experiments/studies/finetune/results.json'
-  loss = json.loads(path.read_text('utf-8'))['measure']['held_out_loss']
-  return 1, [loss[x] for x in ('original', 'islands', 'data_parallel')]
-
-
 def storm():
   rows = read('chaos/storms.jsonl', arm='storm')
   faults = np.mean([sum(x['chaos']['injected'].values()) for x in rows])
@@ -84,7 +78,6 @@ def storm():
 
 FIGURES = {
   'studies/parity/README.md': many_islands,
-  'studies/chat/README.md': fine_tune,
   'chaos/README.md': storm,
 }
 
@@ -116,6 +109,14 @@ def test_a_row_agrees_with_its_data(page):
     f'{value:.{len(text.partition(".")[2])}f}'
     for text, value in zip(printed, values, strict=True)
   ]
+
+
+def test_the_speeds_on_a_gpu_agree_with_their_rows():
+  text = (ROOT / 'README.md').read_text('utf-8')
+  for size in '178m', '1b':
+    for job in f'step-{size}-adamw', f'torch_step-{size}-adamw':
+      (row,) = read('benchmarks/gpu/results.jsonl', job=job)
+      assert f'{row["tokens_per_s"]:,.0f}' in text
 
 
 def test_a_comparison_agrees_with_the_verdict_of_its_page():

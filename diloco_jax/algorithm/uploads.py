@@ -131,6 +131,7 @@ class Uploads:
 
   Attributes:
     masks: For each fragment, those of its partial tensors.
+    digests: They identify each fragment's choices, since a shard knows only its own.
   """
 
   def __init__(
@@ -142,14 +143,14 @@ class Uploads:
     if all(x.endswith(_OF_VARIABLE) for x in paths):
       declared = functools.partial(_for_variables, declared)
     self.masks: list[dict[str, np.ndarray]] = []
-    self._digests: list[str] = []  # A shard knows only its own fragments.
+    self.digests: list[str] = []
     for names in partition.names:
       every = {x: _mask(declared, partition, x, islands) for x in names}
       self.masks.append({k: x for k, x in every.items() if not x.all()})
       digest = hashlib.sha256()
       for name, mask in self.masks[-1].items():
         digest.update(name.encode() + mask.tobytes())
-      self._digests.append(digest.hexdigest()[:16])
+      self.digests.append(digest.hexdigest()[:16])
 
   def check(self) -> None:
     """Raises ValueError if the steps of an island would reach no parameter."""
@@ -171,7 +172,7 @@ class Uploads:
         step = next((y - x for x, y in itertools.pairwise(found)), 1)
         rows = range(found[0], found[-1] + 1, step) if found else range(0)
         parts.append((name, self.partition.shapes[name], rows))
-    return Selection(tuple(parts), f'{island}/{self._digests[fragment]}')
+    return Selection(tuple(parts), f'{island}/{self.digests[fragment]}')
 
 
 def over_senders(

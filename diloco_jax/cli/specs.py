@@ -528,7 +528,7 @@ SUBCOMMANDS = {
     positional='RUN...',
   ),
   'status': Subcommand(
-    'Serve the read-only status page of a live or finished run.',
+    'Serve or print the status of a live or finished run.',
     (
       flag('workdir', _DIR, 'A local run directory.'),
       flag('port', _number(int, 0, 65535), 'The port; 0 picks a free one.', '0'),

@@ -8,7 +8,7 @@ import re
 import shlex
 import zipfile
 
-import yaml
+import yaml  # type: ignore[import-untyped]
 
 from diloco_jax import version
 from diloco_jax.config import tasks

@@ -269,15 +269,12 @@ def _speed(
 def make_plan(
   run: RunConfig, island: Island, *, accelerated: bool = False
 ) -> Plan:
-  """Returns the figures of a run.
+  """Returns the figures of a run. Raises UserError if its fragments do not fit.
 
   Args:
     run: The configuration.
     island: Its inner training.
     accelerated: Whether the island has accelerators, whatever this machine has.
-
-  Raises:
-    UserError: The fragments do not fit.
   """
   trainer = island.trainer
   planned = assembly.layout(run, trainer.param_shapes)

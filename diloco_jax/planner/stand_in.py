@@ -65,8 +65,6 @@ def scale(
   run: RunConfig, own: algorithm.Partition, codec: str | algorithm.Codec
 ) -> float:
   """Returns how many times as large the other model's messages are in a codec."""
-  if not run.launch.stand_in_for:
-    return 1.0
   theirs, ours = (
     sum(methods.wire_bytes(x, p, codec) for p in range(len(x.sizes)))
     for x in (_original(run.launch.stand_in_for, run.islands).partition, own)

@@ -10,7 +10,7 @@ import math
 import pathlib
 import re
 import statistics
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from ml_collections import ConfigDict
 
@@ -124,7 +124,7 @@ def of_arm(
   times: dict[str, object] = {}
   timed = _layer_of(layers, _STEP_TIME, 'launch.stand_in_for')
   # The batch of the run that it stands in for may follow the islands.
-  islands = timed.get('islands', base.islands)
+  islands = cast(int, timed.get('islands', base.islands))
   factor = _growth(base, timed, run.config)
   if factor != 1 or (launch.stand_in_for and islands != run.config.islands):
     from diloco_jax.runtimes.virtual import conditions

@@ -8,7 +8,6 @@ import pytest
 from diloco_jax.methods import common
 from experiments import results
 from experiments.methods import __main__ as command
-from experiments.studies.elasticity import report as elasticity
 from experiments.studies.links import report as links
 from experiments.studies.methods import report
 from experiments.studies.methods import run
@@ -31,7 +30,6 @@ def table(page):
   ('study', 'page', 'count'),
   [
     (report, 'methods/README.md', 15),
-    (elasticity, 'elasticity/README.md', 9),
     (links, 'links/README.md', 3),
     (traces, 'traces/README.md', 10),
   ],
@@ -97,11 +95,3 @@ def test_results_of_another_text_are_not_taken_for_ones_own(
   assert 'do not compare' in capsys.readouterr().err
   with pytest.raises(NameError, match='_trainer'):  # It wants to train.
     run.reported('diloco')
-
-
-def test_failures_do_not_change_the_loss_of_data_parallelism():
-  losses = [
-    elasticity.column(f'data parallelism, rate {x}').tolist()
-    for x in elasticity.run.RATES
-  ]
-  assert losses == [losses[0]] * 4

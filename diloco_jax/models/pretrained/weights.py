@@ -302,6 +302,7 @@ def save(
     import safetensors.numpy
   try:
     safetensors.numpy.save_file(tensors, file, metadata={'format': 'pt'})
+    file.chmod(file.parent.stat().st_mode & 0o666)  # It ignores the umask.
   except safetensors.SafetensorError as e:
     raise OSError(str(e)) from e
 

@@ -84,7 +84,7 @@ def _exchange(run: RunConfig, task: Task, setting: str) -> str:
   run = planned.run
   if setting == 'sync.upload_filter':
     chosen = methods.uploads(run, planned.partition)
-    return chosen.digest if chosen else ''
+    return ''.join(chosen.digests) if chosen else ''
 
   def apply(
     x: PyTree, others: Sequence[PyTree], weights: jax.Array, island: jax.Array

@@ -209,7 +209,9 @@ def _invite(run: RunConfig, workdir: pathlib.Path, address: str) -> None:
     logs.tell(
       'listening',
       f'syncer at {public}, with TLS, listening on {address}; invite each participant with\n  diloco-jax '
-      f'invite --workdir={shlex.quote(str(workdir))} --name=NAME --out=FILE',
+      f'invite --workdir={shlex.quote(str(workdir))} --name=NAME --out=FILE'
+      + '\nand add --share_data to let it read your tokens'
+      * bool(run.data_source),
       {'address': public},
     )
     return

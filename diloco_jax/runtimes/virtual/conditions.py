@@ -15,7 +15,6 @@ from diloco_jax.config.schema import LaunchOptions
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
-from diloco_jax.planner import stand_in
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import schedule
 from diloco_jax.runs import assembly
@@ -110,9 +109,20 @@ def _ratio(
   return size / (_VALUE_BYTES * sum(partition.sizes))
 
 
+def _scale(
+  run: RunConfig, partition: algorithm.Partition, codec: str | algorithm.Codec
+) -> float:
+  """Returns the factor of a stand-in's messages, and otherwise 1."""
+  if not run.launch.stand_in_for:
+    return 1.0
+  from diloco_jax.planner import stand_in
+
+  return stand_in.scale(run, partition, codec)
+
+
 def _parameters(planned: Layout) -> int:
   """Returns the size of the model that the links carry."""
-  scale = stand_in.scale(planned.run, planned.partition, 'f32')
+  scale = _scale(planned.run, planned.partition, 'f32')
   return round(scale * sum(planned.partition.sizes))
 
 
@@ -124,8 +134,8 @@ def applied(calm: Scenario, planned: Layout) -> Scenario:
     upload_ratio=_ratio(partition, methods.upload(run)),
     download_ratio=_ratio(partition, methods.download(run)),
     whole_ratio=0.5 if run.sync.download == 'bf16' else 1.0,
-    upload_scale=stand_in.scale(run, partition, methods.upload(run)),
-    scale=stand_in.scale(run, partition, methods.download(run)),
+    upload_scale=_scale(run, partition, methods.upload(run)),
+    scale=_scale(run, partition, methods.download(run)),
   )
   if run.sync.upload_filter:
     sizes = methods.upload_bytes(run, partition)
@@ -190,6 +200,8 @@ def as_rigid_job(
 def step_s_of(run: RunConfig) -> float:
   """Returns the simulated time of a step, without `launch.speed`."""
   if run.launch.stand_in_for and not run.launch.step_floor_ms:
+    from diloco_jax.planner import stand_in
+
     return stand_in.step_s(run)
   return run.launch.step_floor_ms / 1000 or STEP_S
 

@@ -111,10 +111,12 @@ def draw(arms: Mapping[str, Points], path: pathlib.Path) -> None:
   axes.set_xticks(setting.LINKS, map(str, setting.LINKS))
   top = axes.secondary_xaxis('top')
   top.set_xticks(
-    setting.LINKS, [f'{setting.mbps_at_1b(x):.3g}' for x in setting.LINKS]
+    setting.LINKS,
+    [f'{float(f"{setting.mbps_at_1b(x):.2g}"):,.0f}' for x in setting.LINKS],
   )
   top.set_xlabel(
-    f'equivalent Mbit/s for 1 B parameters and steps of {setting.STEP_S:g} s'
+    'equivalent Mbit/s for 1 B parameters on one H200'
+    f' (32,768 tokens in {setting.H200_STEP_S:g} s)'
   )
   for x in axes, top:
     x.minorticks_off()

@@ -16,6 +16,8 @@ from experiments.studies.traces import run as traces
 HERE = pathlib.Path(__file__).parent
 LINKS = 1, 4, 16, 64
 STEP_S = 15.0  # A step stands for so many seconds of the trace.
+# A step of 32,768 tokens with Muon at 1 B parameters, from experiments/benchmarks/gpu.
+H200_STEP_S = 0.5
 DEADLINE = 1560  # In steps, which are 6.5 hours.
 FAST_TOKENS = 998_400  # What the trace's machines train on by then.
 Settings = dict[str, object]
@@ -70,4 +72,4 @@ def on_link(link: int, trace: pathlib.Path) -> Settings:
 def mbps_at_1b(link: float) -> float:
   """Returns the bandwidth at which 1 B parameters take `link` steps."""
   parameters, size = model_size()
-  return 8e3 * size / parameters / (link * STEP_S)
+  return 8e3 * size / parameters / (link * H200_STEP_S)
