@@ -117,7 +117,7 @@ setuptools.setup(
       'pytest-timeout>=2.3',
       'pytest-xdist>=3.6',
       'ruff>=0.17,<0.18',  # a formatter: its output is part of the style
-      's3fs',  # as in `s3`
+      's3fs>=2024.6',  # as in `s3`
       'safetensors>=0.6',  # as in `hf`
       'scikit-learn',  # as in `vision`
       'sentencepiece',  # as in `text`
@@ -149,7 +149,7 @@ setuptools.setup(
     # The slow tests compare exported models with these implementations.
     'reference': ['lm_eval', 'peft', 'torch', 'transformers>=5'],
     'gcs': ['gcsfs'],
-    's3': ['s3fs'],
+    's3': ['s3fs>=2024.6'],  # A new fsspec would otherwise get a very old one.
     'tfds': ['tensorflow-datasets'],
     'cuda': ['jax[cuda13]'],
     'cuda12': ['jax[cuda12]'],  # for older drivers and GPUs, and for Colab

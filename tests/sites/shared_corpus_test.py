@@ -3,9 +3,13 @@
 import contextlib
 import dataclasses
 import json
+import os
 import pickle
+import subprocess
+import sys
 import time
 from unittest import mock
+import venv
 
 import numpy as np
 import pytest
@@ -214,3 +218,29 @@ def test_a_skypilot_job_has_no_secret(run, tmp_path, capsys):
   assert signature not in text + capsys.readouterr().out
   assert job['secrets'] == {skypilot.SECRET: None}
   assert [x[-4:] for x in job['file_mounts'].values()] == ['.whl']
+
+
+LOAD_JOB = """
+import sky, sys, yaml
+task = sky.Task.from_yaml_config(
+  yaml.safe_load(open('job.yaml')), secrets_overrides=[(sys.argv[1], 'secret')]
+)
+assert all(x.use_spot for x in task.resources)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.untimed
+@pytest.mark.extended
+def test_skypilot_accepts_the_job(run, tmp_path):
+  """Loading a job checks it against SkyPilot's schema, and contacts nothing."""
+  with serving(run, tmp_path / 'run'):
+    invited(run, 'a', '--share_data', '--skypilot=job.yaml')
+  venv.create('env', symlinks=True)
+  pip = sys.executable, '-m', 'pip', '--python=env/bin/python'
+  subprocess.run(
+    [*pip, 'install', '-q', '--no-compile', 'skypilot==0.15.0'], check=True
+  )
+  variables = {'HOME': str(tmp_path), 'SKYPILOT_DISABLE_USAGE_COLLECTION': '1'}
+  words = 'env/bin/python', '-c', LOAD_JOB, skypilot.SECRET
+  subprocess.run(words, env=os.environ | variables, check=True)
