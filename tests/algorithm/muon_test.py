@@ -68,7 +68,10 @@ def products(topology, settings, **replaced):
   with gpu_compiler.as_if_on(topology):
     trainer = assembly.make_trainer(run, assembly.make_task(run), 1)
   tx = trainer.optimizer.transformation(on_island=True)
-  known = dict.fromkeys(['rate', 'value', 'progress'], 1.0) | {'index': 0}
+  known = dict.fromkeys(['rate', 'value', 'progress'], 1.0) | {
+    'index': 0,
+    'island': 0,
+  }
   params, state, _ = trainer.carry
   jaxpr = jax.make_jaxpr(lambda x, y: tx.update(x, y, x, **known))(
     params, state

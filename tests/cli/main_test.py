@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import math
 import pathlib
 import re
 import subprocess
@@ -387,7 +388,7 @@ class MainTest(absltest.TestCase):
       self.assertEqual(main.main(['diloco_jax', 'island', *words]), 0)
     join.assert_called_once_with(
       'a:1,b:2', pathlib.Path('t'), invite='', index=-1, workdir=None,
-      given=[('data.batch', '4')], rank=0, coordinator='',
+      given=[('data.batch', '4')], rank=0, coordinator='', wait_s=math.inf,
     )  # fmt: skip
 
   def test_ctrl_c_is_130(self):

@@ -57,7 +57,7 @@ def test_names_of_gpu_topologies(name, chips, hosts):
 
 
 @pytest.mark.parametrize(
-  'name', ['h100', 'h100:0', 'h100:12', 'h100:2x99', 'b200:8']
+  'name', ['h100', 'h100:0', 'h100:12', 'h100:2x99', 'z200:8', '0gb-1tflops:1']
 )
 def test_other_names_are_refused(name):
   assert name not in topologies.Allowed()

@@ -235,15 +235,14 @@ def test_a_peers_state_is_sent_only_if_it_is_quick(fault, headroom, entry):
   assert bool(lines(world, 'donor_asked')) == (entry == m.PEER_STATE)
 
 
-def test_a_peer_with_a_slow_uplink_is_awaited_for_three_periods():
-  base = with_link(
-    scenario(REPLACED, islands=2, headroom=20), 0, up=1.3 * STEADY
-  )
-  world = run(base, 200)
+def test_a_peer_with_a_slow_uplink_is_awaited_for_two_periods():
+  limits = {'donation_s': PERIOD}  # Otherwise it would be the longer limit.
+  calm = scenario(REPLACED, islands=2, headroom=20, limits=limits)
+  world = run(with_link(calm, 0, up=1.3 * STEADY), 200)
   (asked,) = lines(world, 'donor_asked')
   (joined,) = lines(world, 'joined', 120)
   assert joined['entry'] == m.PARAMETERS_ONLY
-  assert 3 * PERIOD < joined['t_s'] - asked['t_s'] < 4 * PERIOD
+  assert 2 * PERIOD < joined['t_s'] - asked['t_s'] < 3 * PERIOD
 
 
 def test_the_shared_link_gives_away_what_a_slow_transfer_leaves():

@@ -1,7 +1,7 @@
 r"""Pretrains a language model of a chosen size, as in `--config=pretrain:125m`.
 
 Command:
-  diloco-jax plan --config=pretrain:125m --topology=h100:1 --link_mbps=200
+  diloco-jax plan --config=pretrain --topology=h100:1 --link_mbps=200 --hours=5
 Expected time: `plan` estimates it; the size `toy` takes a few minutes.
 Hardware: One or more GPUs for each island, or two CPU cores for `toy`.
 Result: docs/rented_gpus.md leads from text to a model. Only `toy` has been trained.

@@ -81,6 +81,7 @@ class Boundary:
     ]
     self._programs: dict[int, list[programs.Programs]] = {}
     self._first = jax.tree.leaves(shardings)[0]
+    self._indices: dict[int, jax.Array] = {}
 
   def programs_of(self, island: int = 0) -> list[programs.Programs]:
     """Returns those of each fragment. Only an upload filter makes islands differ."""
@@ -117,6 +118,13 @@ class Boundary:
     held = {k: moving.place(x, where[k]) for k, x in values.items()}
     jax.block_until_ready(held)
     return held
+
+  def _index(self, island: int) -> jax.Array:
+    """Returns an island's index, which crosses to the devices only once."""
+    if island not in self._indices:
+      where = programs.replicated(self._first)
+      self._indices[island] = moving.place(np.array(island, np.int32), where)
+    return self._indices[island]
 
   def _settled(self, results: PyTree) -> PyTree:
     """Waits on several CPUs, which abort if the collectives of programs overlap."""
@@ -177,7 +185,7 @@ class Boundary:
       memory = {x.sharding.memory_kind for x in given.get(RULE, {}).values()}
       receive = own.receive[memory == {sharding.HOST_MEMORY}]
       local, state, has_worked = receive(
-        local, state, groups, np.int32(island), mode
+        local, state, groups, self._index(island), mode
       )
       results |= {RULE: state, CHECKS: {CHECKS: has_worked}}
     values = dict(zip(self._names[fragment], self._settled(local), strict=True))
@@ -191,7 +199,7 @@ class Boundary:
     given: Groups,
     island: int,
   ) -> tuple[PyTree, Groups]:
-    own, index = self.programs_of(island)[fragment], np.int32(island)
+    own, index = self.programs_of(island)[fragment], self._index(island)
     if operation == START:
       return params, own.start(self._loaded(given, ANCHOR)[ANCHOR], index)
     if operation == SEND:

@@ -337,7 +337,9 @@ class Programs:
     self, *, encodes: bool, offloads: bool
   ) -> Iterator[jax.stages.Lowered]:
     """Yields the programs of a period, in which a broadcast may arrive encoded."""
-    shapes, local, island = self.shapes, self._params, np.int32(0)
+    shapes, local = self.shapes, self._params
+    where = replicated(jax.tree.leaves(local)[0].sharding)
+    island = jax.ShapeDtypeStruct((), np.int32, sharding=where)
     if shapes[RULE] or shapes[CODEC]:
       yield self.start.lower(shapes[ANCHOR], island)
     yield self.send.lower(
