@@ -8,7 +8,6 @@ tables of the rows.
 import argparse
 from collections.abc import Callable, Iterable, Mapping, Sequence
 import dataclasses
-import itertools
 import json
 import math
 import os
@@ -141,19 +140,14 @@ def missing(study: Study, args: argparse.Namespace) -> list[Run]:
 
 
 def _minutes(study: Study, todo: Sequence[Run], jobs: int) -> str:
-  """How long the runs will take, by those that are done, here or elsewhere."""
-
-  def took(rows: Iterable[Row]) -> list[float]:
-    return [
-      row['took_s'] / row['inner_steps_total']
-      for row in rows
-      if row.get('inner_steps_total') and 'took_s' in row
-    ]
-
-  others = (
-    results.read(x.parent) for x in HERE.glob('studies/*/results.jsonl')
-  )
-  seconds = took(results.read(study.folder)) or took(itertools.chain(*others))
+  """Estimates how long the runs will take, from the finished ones."""
+  seconds = [
+    row['took_s'] / row['inner_steps_total']
+    for row in results.read(study.folder)
+    if row.get('inner_steps_total') and 'took_s' in row
+  ]
+  if not seconds:
+    return 'of unknown duration'
   inner = sum(run.arm.config.get('islands', 4) * run.steps for run in todo)
   return f'about {statistics.median(seconds) * inner / jobs / 60:.0f} minutes'
 

@@ -45,6 +45,7 @@ def rehearse(folder, names):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_job_of_each_kind(tmp_path):
   pytest.importorskip('torch')
   names = (
