@@ -1,7 +1,6 @@
 """SPES follows its equations, and each island keeps its experts."""
 
 import itertools
-import json
 
 import jax.numpy as jnp
 import numpy as np
@@ -106,6 +105,19 @@ def test_it_equals_a_numpy_loop(runtime):
 
 
 @pytest.mark.integration
+def test_real_islands_upload_only_their_own_experts():
+  whole = config_of()
+  whole.method, whole.method_args = 'diloco', {}
+  ours, theirs = (
+    diloco_jax.run(Task(), x, 'threads').summary['bulk_up']
+    for x in (config_of(), whole)
+  )
+  experts_bytes = 4 * 3 * EXPERTS * 32
+  saved = STEPS // PERIOD * (ISLANDS - 1) * experts_bytes
+  assert theirs - ours == pytest.approx(saved, rel=0.05)
+
+
+@pytest.mark.integration
 def test_a_model_without_experts_is_refused():
   with pytest.raises(UserError, match=r'set model\.experts'):
     diloco_jax.run(regression.Task(), config_of(), 'virtual')
@@ -138,9 +150,5 @@ def test_real_islands_keep_their_experts_after_a_kill(tmp_path):
         trained = delta['experts/up'].any((1, 2))
         np.testing.assert_array_equal(trained, np.arange(EXPERTS) % 2 == island)
   assert lives == {(0, 1), (1, 1), (1, 2)}
-  summary = json.loads(run_dir.summary.read_text())
-  message = 4 * (16 + 3 * EXPERTS // ISLANDS * 32)
-  assert summary['bytes_up'] % message == 0
-  assert summary['bytes_up'] <= message * (2 * 50 + 4)
   task = '--config.task=tests.methods.spes_test:Task'
   assert main.main(['', 'replay', f'--workdir={tmp_path}/run', task]) == 0
