@@ -10,7 +10,8 @@ each stage. `connect` takes a user's loop as far as its first `step`.
 4. Leave: `step` calls `leave` when the run is over, and `leave` calls `close`.
 
 `step` never waits for another island, for the syncer or for the network
-(except in lock-step presets, which are made of waiting). It may wait for this
+(except in lock-step presets, which are made of waiting), but `rhythm` lengthens
+steps of a few milliseconds while merges are overdue. It may wait for this
 island's own device, so that a step counts only when it is finished. Once the
 islands together have done the run's budget of steps, the last call of `step`
 waits for the final merges, and `should_stop` is true when it returns.
@@ -42,6 +43,8 @@ from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.rhythm import Rhythm
+from diloco_jax.island.rhythm import floor_for_merges
 from diloco_jax.island.state_copies import StateCopies
 from diloco_jax.island.step_log import StepLog
 from diloco_jax.protocol import actions as a
@@ -115,6 +118,8 @@ class Island:
     self.loss: float | None = None
     self.adopted_at = time.monotonic()
     self.data_times: Callable[[], DataTimes] = DataTimes  # For the log.
+    self.rhythm = Rhythm()
+    self._adopted_steps = [state.step] * state.settings.fragments
     self._log = StepLog()
     self._metrics: scalars.Scalars | None = None  # Of `finished_step`.
     self._settings = state.settings
@@ -313,6 +318,7 @@ class Island:
     Raises:
       UserError: at the first step, where what it is called with does not fit.
     """
+    self.rhythm.finish(loss)
     began = time.monotonic()
     if isinstance(loss, (float, np.floating, np.ndarray)):
       loss = jnp.asarray(loss)
@@ -323,13 +329,23 @@ class Island:
     self.params = params
     if self._settings.mode == FREE:
       self._advance(began, steps, int(tokens), loss, extra, metrics)
-      return self.params
-    for k in range(steps):  # In lock step, a round may be due after any step.
-      self._advance(began, 1, (int(tokens) + k) // steps, loss, extra, metrics)
-      began = time.monotonic()
-      if self._stop:
-        break
+    else:
+      for k in range(steps):  # In lock step, a round may be due after any step.
+        share = (int(tokens) + k) // steps
+        self._advance(began, 1, share, loss, extra, metrics)
+        began = time.monotonic()
+        if self._stop:
+          break
+    if not self._stop:
+      self.rhythm.keep(self._floor_s(steps))
     return self.params
+
+  def _floor_s(self, steps: int) -> float:
+    """Returns the time that these steps should take for the merges to keep up."""
+    if not self._loop.state.peer:  # No merge will come.
+      return 0.0
+    age = (self._step - min(self._adopted_steps)) / self.rhythm.speed
+    return floor_for_merges(self._settings, age, steps)
 
   def wait_for_end(self, extra: PyTree) -> None:
     """Takes part in the rest of a run with a shared budget, without any step."""
@@ -614,6 +630,7 @@ class Island:
     params = self.params if in_place else None
     for adopt in plan.adopt:
       params = self._fragments.adopt(params, adopt.fragment, adopt.version)
+      self._adopted_steps[adopt.fragment] = self._step
     for order in plan.capture:
       self._fragments.capture(params, order.fragment, order.capture)
     if in_place:

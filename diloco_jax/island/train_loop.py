@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 import itertools
-import time
 from typing import Any
 
 from diloco_jax.data.feed import Feed
@@ -14,47 +13,6 @@ from diloco_jax.training.train_state import TrainState
 from diloco_jax.training.train_step import TrainStep
 
 
-class Rhythm:
-  """Steps that take at least `floor_s` each.
-
-  It stands for an accelerator on a machine where the islands' work would slow
-  each other. Steps begin at `phase_s` after a multiple of the floor by the
-  wall clock, so that islands with phases of their own take turns on a shared
-  core instead of meeting on it. Without a floor a `speed` below 1 makes every
-  step 1 / speed times as long.
-  """
-
-  def __init__(self, floor_s: float, phase_s: float, speed: float = 1.0):
-    self._floor_s = floor_s
-    self._slowness = 1 / speed - 1
-    if floor_s > 0:
-      time.sleep((phase_s - time.time()) % floor_s)
-    self._due = time.monotonic() + floor_s
-
-  def finish(self, loss: Any) -> None:
-    """Wait for the end of a step.
-
-    An accelerator would compute it beside the host's work, not on its core.
-    """
-    if self._floor_s > 0 or self._slowness > 0:
-      loss.block_until_ready()
-
-  def keep(self) -> None:
-    """Wait until the next step may begin."""
-    if self._floor_s <= 0:
-      if self._slowness > 0:
-        time.sleep(self._slowness * (time.monotonic() - self._due))
-        self._due = time.monotonic()
-      return
-    left = self._due - time.monotonic()
-    if left > 0:
-      time.sleep(left)
-    else:
-      # A step that took longer moves the rhythm; it is not caught up with.
-      self._due -= left
-    self._due += self._floor_s
-
-
 def steps(
   island: Island | Follower,
   step: TrainStep,
@@ -62,7 +20,6 @@ def steps(
   batches: Feed,
   *,
   tokens: Callable[[PyTree], int],
-  rhythm: Rhythm,
   enough: int | None = None,
 ) -> Iterator[TrainState]:
   """Trains a joined island until the run is over, and yields after each step.
@@ -90,7 +47,6 @@ def steps(
     state = state._replace(progress=island.run_progress)
     params, state, loss, metrics = step(params, state, batch)
     following = take(state.step)  # while the device computes
-    rhythm.finish(loss)
     params = island.step(
       params,
       tokens=count,
@@ -102,4 +58,3 @@ def steps(
     if island.turns_to is not None:
       batches.turn_to(island.turns_to.lane, island.turns_to.begin)
       following = take(state.step)
-    rhythm.keep()

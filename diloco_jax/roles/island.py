@@ -24,6 +24,7 @@ from diloco_jax.island.follower import Follower
 from diloco_jax.island.hook import Island
 from diloco_jax.island.inner_state import InnerState
 from diloco_jax.island.multihost import group
+from diloco_jax.island.rhythm import Rhythm
 from diloco_jax.migrations.settings import UNDIVIDED_RUNS
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island.state import UNHEALTHY
@@ -698,6 +699,10 @@ def take_steps(
   island.data_times = lambda: DataTimes(
     batches.wait_s, batches.work_s, batches.restarts
   )
+  if isinstance(island, Island):  # The other processes follow its plans.
+    island.rhythm = Rhythm(
+      floor_s, floor_s * island.index / run.islands, run.launch.speed
+    )
   with contextlib.closing(batches):
     for state in train_loop.steps(
       island,
@@ -705,9 +710,6 @@ def take_steps(
       first,
       batches,
       tokens=lambda batch: validation.batch_tokens(task, batch),
-      rhythm=train_loop.Rhythm(
-        floor_s, floor_s * island.index / run.islands, run.launch.speed
-      ),
       enough=_enough_batches(settings, step, start),
     ):
       after_step(state, batches)

@@ -1,10 +1,13 @@
 """The step floor, on a clock that only moves when somebody sleeps or works."""
 
+import dataclasses
 from unittest import mock
 
 from absl.testing import absltest
+import pytest
 
-from diloco_jax.island import train_loop
+from diloco_jax.island import rhythm as rhythm_lib
+from diloco_jax.protocol import settings
 
 
 class Clock:
@@ -33,15 +36,15 @@ class Loss:
 
 
 class RhythmTest(absltest.TestCase):
-  def begins(self, now, floor_s, phase_s, steps_s, speed=1.0):
+  def begins(self, now, floor_s, phase_s, steps_s, speed=1.0, least_s=0.0):
     """When each step begins, and the one after the last."""
     clock = Clock(now)
-    with mock.patch.object(train_loop, 'time', clock):
-      rhythm = train_loop.Rhythm(floor_s, phase_s, speed)
+    with mock.patch.object(rhythm_lib, 'time', clock):
+      rhythm = rhythm_lib.Rhythm(floor_s, phase_s, speed)
       found = [clock.now]
       for step_s in steps_s:
         rhythm.finish(Loss(clock, step_s))
-        rhythm.keep()
+        rhythm.keep(least_s)
         found.append(clock.now)
     return found
 
@@ -62,6 +65,29 @@ class RhythmTest(absltest.TestCase):
     found = self.begins(100.0, 0.0, 0.0, [0.5, 1.0, 0.25], speed=0.5)
     self.assertEqual(found, [100.0, 101.0, 103.0, 103.5])
 
+  def test_the_floor_for_merges_keeps_the_ratio_of_speeds(self):
+    found = self.begins(100.0, 0.0, 0.0, [0.25, 2.0], speed=0.5, least_s=1.0)
+    self.assertEqual(found, [100.0, 102.0, 106.0])
 
-if __name__ == '__main__':
-  absltest.main()
+  def test_a_declared_floor_is_exact(self):
+    found = self.begins(100.0, 1.0, 0.0, [0.5, 0.5], least_s=4.0)
+    self.assertEqual(found, [100.0, 101.0, 102.0])
+
+
+@pytest.mark.parametrize(
+  'changes, age, call_steps, floor_s',
+  [
+    ({}, 24, 1, 0.0),
+    ({}, 27, 1, 0.025),
+    ({}, 10**6, 1, 0.05),
+    ({'period': 500}, 10**6, 1, 0.004),
+    ({'period': 1}, 4, 1, 0.0),
+    ({}, 64, 16, 0.0),
+    ({'mode': settings.LOCK_STEP}, 10**6, 1, 0.0),
+  ],
+)
+def test_the_floor_for_merges(changes, age, call_steps, floor_s):
+  usual = settings.Settings(2, (8,), '', '', period=24, overlap=0, steps=600)
+  changed = dataclasses.replace(usual, **changes)
+  found = rhythm_lib.floor_for_merges(changed, age, call_steps)
+  assert found == pytest.approx(floor_s)

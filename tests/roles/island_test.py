@@ -64,7 +64,7 @@ class RestartTest(parameterized.TestCase):
     (island.Island, 'warm_up', RuntimeError),
     (island, '_first_state', KeyboardInterrupt),
     (island, '_release', RuntimeError),
-    (island.train_loop.Rhythm, 'keep', RuntimeError),
+    (island.Rhythm, 'keep', RuntimeError),
   ],
 )
 def test_no_thread_of_the_island_outlives_an_error(

@@ -20,6 +20,7 @@ from diloco_jax import config as config_lib
 from diloco_jax.errors import UserError
 from diloco_jax.runs import assembly
 from diloco_jax.runtimes.threads import runtime as threads
+from diloco_jax.syncer import store
 
 pytestmark = pytest.mark.integration
 
@@ -77,6 +78,19 @@ def make_config(**changes):
   for path, value in changes.items():
     config.update_from_flattened_dict({path.replace('__', '.'): value})
   return config
+
+
+def test_fast_steps_do_not_outrun_the_merges(monkeypatch):
+  merge = store.Store.merge
+
+  def slow_merge(*args, **kwargs):
+    time.sleep(0.15)
+    return merge(*args, **kwargs)
+
+  monkeypatch.setattr(store.Store, 'merge', slow_merge)
+  config = make_config(steps=240, sync__period=24, launch__step_floor_ms=0.0)
+  summary = diloco_jax.run(LineTask(), config, 'threads').summary
+  assert summary['effective_h'] < 1.5 * 24
 
 
 class MeetingTask(LineTask):
