@@ -17,7 +17,7 @@ from diloco_jax.host.fs import disk
 Row = dict[str, Any]
 FILE = 'results.jsonl'
 KEY = ('arm', 'seed', 'steps')  # what tells one run from another
-# The `text` of the published results: the library of Debian's Python 3.11.2.
+# The `text` of the published comparison of methods: the library of Debian's Python 3.11.2.
 PUBLISHED_TEXT = 'bff31125e1ff'
 
 
@@ -40,9 +40,9 @@ def text() -> str:
 
 
 def reported_text(folder: pathlib.Path) -> str:
-  """Returns this machine's text if a study has run on it, or else the published one."""
-  has_own = any(row.get('text') == text() for row in _lines(folder))
-  return text() if has_own else PUBLISHED_TEXT
+  """Returns this machine's text if a study has run on it, or else its first one."""
+  texts = [str(row['text']) for row in _lines(folder) if 'text' in row]
+  return text() if text() in texts else texts[0]
 
 
 def _lines(folder: pathlib.Path) -> list[Row]:

@@ -120,7 +120,9 @@ def measure(
           _keep(store, arm, link, run, winner)
 
 
-def repeat(winner: results.Row, workdir: pathlib.Path) -> None:
+def repeat(
+  winner: results.Row, workdir: pathlib.Path, store: pathlib.Path
+) -> None:
   """Trains a stored winner on this machine's corpus, without a search."""
   arm, link = winner['arm'], winner['link']
   settings = _scenario(arm, link, workdir) | winner['best']
@@ -131,7 +133,7 @@ def repeat(winner: results.Row, workdir: pathlib.Path) -> None:
     seeds=SEEDS,
     baseline=False,
   ):
-    _keep(workdir, arm, link, run, winner)
+    _keep(store, arm, link, run, winner)
 
 
 def _repeat_apart(
@@ -139,7 +141,7 @@ def _repeat_apart(
 ) -> None:
   running.start_job({})
   for winner in winners:
-    repeat(winner, workdir)
+    repeat(winner, workdir, workdir)
 
 
 def enter(method: str, links: Sequence[int], workdir: pathlib.Path) -> None:
@@ -195,6 +197,11 @@ def main() -> None:
   parser.add_argument(
     '--links', type=int, nargs='+', default=setting.LINKS, choices=setting.LINKS
   )
+  parser.add_argument(
+    '--repeat',
+    action='store_true',
+    help='train the stored winners again, without a search',
+  )
   parser.add_argument('arms', nargs='*', default=ARMS, help=', '.join(ARMS))
   args = parser.parse_args()
   if unknown := [x for x in args.arms if x not in ARMS]:
@@ -206,6 +213,11 @@ def main() -> None:
   links = sorted(set(args.links))
   if args.method:
     enter(args.method, links, workdir)
+    return
+  if args.repeat:
+    for x in report.stored():
+      if x['arm'] in args.arms and x['link'] in links and x['seed'] == SEEDS[0]:
+        repeat(x, workdir, setting.HERE)
     return
   own = [x for x in report.stored() if x['text'] == results.text()]
   stored = report.by_arm(own)

@@ -61,6 +61,7 @@ def measured(islands: int, seed: int) -> results.Row:
   jax.clear_caches()
   keys = 'eval_loss', 'tokens_trained', 'bytes_up', 'bytes_down'
   row = {'islands': islands, 'seed': seed, **{k: summary[k] for k in keys}}
+  row |= {'text': results.text(), 'commit': results.commit()}
   with ROWS.open('a', encoding='utf-8') as file:
     print(json.dumps(row), file=file)
   return row
