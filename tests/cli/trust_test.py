@@ -272,7 +272,7 @@ def test_connect_needs_only_the_codecs_and_the_rule(project, tmp_path):
   run = config_lib.resolve(tiny.get_config())
   params = assembly.start_params(assembly.make_task(run), run.seed)
   codecs = {
-    x: PATHS[x] for x in (*user_code.CODEC_SETTINGS, 'sync.island_rule')
+    x: PATHS[x] for x in (*user_code.MESSAGE_SETTINGS, 'sync.island_rule')
   }
   with (
     serving(project, tmp_path / 'run') as (address, token_file, _),

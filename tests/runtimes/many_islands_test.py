@@ -42,5 +42,5 @@ def test_virtual_time_compiles_nothing_per_island(caplog):
   # This fills the caches that outlive a run. With fewer islands, some variants of
   # the rebase would not occur.
   compilations(8)
-  # Each of the two fragments has a program that combines 16 contributions.
-  assert 0 < compilations(16) <= compilations(8) + 2
+  # A few programs depend on the number of islands, but none on an island.
+  assert 0 < compilations(32) <= compilations(16) < 8
