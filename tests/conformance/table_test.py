@@ -7,25 +7,10 @@ from tests.conformance import programs
 from tests.conformance import record
 from tests.conformance import trial as trial_lib
 
-RELEASE = '8392a734'  # Version 0.10.0.
+RELEASE = releases.PREVIOUS
 # The results of a program that are meant to differ from that release's. `2.loss` is
 # the held-out loss after the second start of the run.
-INTENDED = {
-  # The first islands make their initial parameters, and so start sooner.
-  'learned_state_of_a_late_island_on_a_slow_link': {
-    '1.duration',
-    '1.loss',
-    '1.order',
-  },
-  # Each step has the same rows, which each worker's loss now records separately.
-  'declared_data_with_data_parallelism': {'1.order'},
-  # A copy of the parameters follows the merges correctly, so it needs no warning.
-  'schedule_free_optimizer_from_given_parameters/virtual': {'1.warnings'},
-  'schedule_free_optimizer_from_given_parameters/one_program': {
-    '1.warnings',
-    '2.warnings',
-  },
-}
+INTENDED = {}
 EXTENDED = {'learned_state_on_several_hosts'}
 # CI runs all reproducible rows. Of the others, it runs those of these programs,
 # and those of a program that has no reproducible row.

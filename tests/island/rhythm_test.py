@@ -75,7 +75,7 @@ class RhythmTest(absltest.TestCase):
 
 
 @pytest.mark.parametrize(
-  'changes, age, call_steps, floor_s',
+  ('changes', 'age', 'call_steps', 'floor_s'),
   [
     ({}, 24, 1, 0.0),
     ({}, 27, 1, 0.025),
