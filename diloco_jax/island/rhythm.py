@@ -60,7 +60,7 @@ class Rhythm:
   def finish(self, loss: jax.Array | None) -> None:
     """Waits for the end of a step, which an emulated device computes by itself."""
     if self._floor_s > 0 or self.speed < 1:
-      jax.block_until_ready(loss)  # type: ignore[no-untyped-call]
+      jax.block_until_ready(loss)
 
   def keep(self, least_s: float = 0.0) -> None:
     """Waits until the next step may begin.
