@@ -13,12 +13,10 @@ from diloco_jax.config.schema import RunConfig
 
 
 def main(args: flags.FlagValues, words: Sequence[str]) -> int:
-  more = {'advertise': args.advertise} if args.advertise else {}
-
   def serve(run: RunConfig, folder: pathlib.Path) -> int:
     # --advertise must not replace a flag that happens to equal the shipped port.
     named = {'launch.port'} & parser.settings(args).keys()
     run = dataclasses.replace(run, given=(*run.given, *named))
-    return launch.serve(run, folder, **more)
+    return launch.serve(run, folder, advertise=args.advertise or '')
 
   return starting.start(args, serve)
