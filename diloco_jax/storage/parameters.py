@@ -1,6 +1,7 @@
 """Parameters on disk, as an Orbax checkpoint that any Orbax user can read."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+import contextlib
 import json
 import pathlib
 import shutil
@@ -128,6 +129,17 @@ def load(
     (_lazy if lazily else _read)(source.open(key), x)
     for key, x in zip(keys, leaves, strict=True)
   )
+
+
+@contextlib.contextmanager
+def reporting_damage(
+  folder: pathlib.Path, expected: str, fix: str = ''
+) -> Iterator[None]:
+  """Turns a failure to read arrays from `folder` into a UserError."""
+  try:
+    yield
+  except (OSError, ValueError) as e:
+    raise UserError([Problem(str(folder), str(e)[:300], expected, fix)]) from e
 
 
 def held(folder: pathlib.Path, like: PyTree) -> set[str]:

@@ -555,11 +555,9 @@ def _frozen_sources(
     yield values, run.init_from
   else:
     folder = RunDir(workdir).frozen
-    try:
+    expected = "intact frozen parameters with the task's names and shapes"
+    with parameters.reporting_damage(folder, expected):
       yield parameters.load(folder, shapes, lazily=True), str(folder)
-    except (OSError, ValueError) as e:
-      expected = "intact frozen parameters with the task's names and shapes"
-      raise UserError([Problem(str(folder), str(e)[:300], expected, '')]) from e
 
 
 def _verified(run: RunConfig, values: PyTree, source: str) -> str:

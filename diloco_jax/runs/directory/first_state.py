@@ -19,6 +19,7 @@ from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import warm_start
 from diloco_jax.storage import described
 from diloco_jax.storage import named
+from diloco_jax.storage import parameters
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import frozen
 from diloco_jax.training import validation
@@ -50,13 +51,10 @@ def _trained(folder: pathlib.Path, step: int | str | None) -> Named:
   if step not in (None, BEST):
     places.insert(0, run_dir.milestone_state(step))
   for place in places:
-    try:
+    with parameters.reporting_damage(place, 'intact model state'):
       deferred.require(place)
       if values := described.load(place):
         return dict(values)
-    except (OSError, ValueError) as e:
-      problem = Problem(str(place), str(e)[:300], 'intact model state', '')
-      raise UserError([problem]) from e
   return {}
 
 

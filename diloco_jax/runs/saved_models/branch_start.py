@@ -132,10 +132,8 @@ def outer_state(
 
 @contextlib.contextmanager
 def _own(folder: pathlib.Path) -> Iterator[None]:
-  try:
+  expected = "an intact copy of the parent's state"
+  fix = 'start the branch again in another directory'
+  with parameters.reporting_damage(folder, expected, fix):
     deferred.require(folder)
     yield
-  except (OSError, ValueError) as e:
-    expected = "an intact copy of the parent's state"
-    fix = 'start the branch again in another directory'
-    raise UserError([Problem(str(folder), str(e)[:300], expected, fix)]) from e

@@ -16,7 +16,6 @@ import jax
 import numpy as np
 
 from diloco_jax import algorithm
-from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.pytrees import PyTree
 from diloco_jax.run_dir import RunDir
@@ -160,12 +159,8 @@ def read_supplied(folder: pathlib.Path, shapes: PyTree) -> PyTree:
 
 
 def _read_described(path: pathlib.Path) -> PyTree:
-  try:
+  with parameters.reporting_damage(path, 'intact model state'):
     return described.load(path)
-  except (OSError, ValueError) as e:
-    raise UserError(
-      [Problem(str(path), str(e)[:300], 'intact model state', '')]
-    ) from e
 
 
 def read(
@@ -178,13 +173,12 @@ def read(
   """
   folder = RunDir(workdir).model_state
   wanted = _entry(like, params, shapes)
-  try:
-    found = parameters.load(folder, wanted)
-  except FileNotFoundError:
-    return None
-  except (OSError, ValueError) as e:
-    expected = "intact model state with the task's names and shapes"
-    fix = 'move it away to have the state estimated from training batches'
-    raise UserError([Problem(str(folder), str(e)[:300], expected, fix)]) from e
+  expected = "intact model state with the task's names and shapes"
+  fix = 'move it away to have the state estimated from training batches'
+  with parameters.reporting_damage(folder, expected, fix):
+    try:
+      found = parameters.load(folder, wanted)
+    except FileNotFoundError:
+      return None
   is_current = np.array_equal(found['params_digest'], wanted['params_digest'])
   return found['state'] if is_current else None

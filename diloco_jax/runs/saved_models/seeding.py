@@ -76,8 +76,6 @@ def read(workdir: pathlib.Path, shapes: PyTree) -> PyTree:
   """
   folder = RunDir(workdir).initial
   like = tensor_list.in_float32(shapes)
-  try:
+  expected = "intact initial parameters with the task's names and shapes"
+  with parameters.reporting_damage(folder, expected):
     return jax.device_get(parameters.load(folder, like))
-  except (OSError, ValueError) as e:
-    expected = "intact initial parameters with the task's names and shapes"
-    raise UserError([Problem(str(folder), str(e)[:300], expected, '')]) from e

@@ -252,12 +252,8 @@ class Saver:
         lambda x: x.update(sharding=None),
         self._program.shapes.state.global_params,
       )
-      try:
+      with parameters.reporting_damage(folder, _RESUMABLE, _RESTORE):
         params = parameters.load(folder, like)
-      except (OSError, ValueError) as e:
-        raise UserError(
-          [Problem(str(folder), str(e)[:300], _RESUMABLE, _RESTORE)]
-        ) from e
       logs.tell(
         logs.WARNING,
         f'no checkpoint is usable, so the run resumes from its model of step {step},'
