@@ -10,6 +10,7 @@ from absl import flags
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.host import credentials
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import parse_step
 from diloco_jax.training import topologies
@@ -130,8 +131,7 @@ _NEW_RUN = (
 _ENV = flags.MultiFlag[object](  # type: ignore[no-untyped-call]
   Kind('NAME', 'the name of a variable'), flags.ArgumentSerializer[object](),
   'env', None,
-  'An environment variable to pass to all machines, such as HF_TOKEN. Give only '
-  'its name. Can be repeated.',
+  credentials.HELP,
 )  # fmt: skip
 _CONNECTION = (
   flag('invite', _LOCAL_FILE, 'A file from `diloco-jax invite`.'),

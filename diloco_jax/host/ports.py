@@ -40,9 +40,6 @@ class Handles:
   def __contains__(self, handle: int) -> bool:
     return handle in self._items
 
-  def __len__(self) -> int:
-    return len(self._items)
-
 
 def received(
   now: float,

@@ -156,11 +156,11 @@ class Collector(transport.Wrapper):
           self._workdir, self._rule_sketch(), text
         )
       elif kind == attachments.STATE:
-        self._keep_state(text, arrays)
+        model_state.save_reported(self._workdir, _tree(text, arrays))
       elif kind == attachments.SITE_STATE:
         has_data = serialization.load(self._workdir).data.path
         if not has_data and data_check.trained_only_at_sites(self._workdir):
-          self._keep_state(text, arrays)
+          model_state.save_reported(self._workdir, _tree(text, arrays))
       elif kind == attachments.STATE_OFFER:
         answer = self._state_choice.answer(
           peer, text, self._is_healthy(message.island)
@@ -225,9 +225,6 @@ class Collector(transport.Wrapper):
     if losses and self._keeps_best and self._has_export():
       if best_model.suits_sites(self._workdir, losses, self._sites):
         best_model.keep(self._workdir, None, self._step, losses)
-
-  def _keep_state(self, text: str, arrays: Sequence[np.ndarray]) -> None:
-    model_state.save_reported(self._workdir, _tree(text, arrays))
 
   def _record(self, island: int, sent: PyTree) -> jsonl.Row:
     step = min(abs(int(sent['global_step'])), 2**53)

@@ -88,18 +88,14 @@ class ClientEndpoint(base.Receiver):
           return
       backoff = min(2 * backoff, self._options.backoff_max_s)
 
-  def _channel(self, address: str) -> Any:
-    return grpc_settings.channel(
-      address, self._options, self._credentials, self._trust
-    )
-
   def _connection(self) -> None:
     """One connection, from its beginning to its end."""
     peer = grpc_peer.Peer(base.SYNCER, self._options)
     address = (
       self._address if isinstance(self._address, str) else self._address()
     )
-    channels = {stream: self._channel(address) for stream in STREAMS}
+    settings = address, self._options, self._credentials, self._trust
+    channels = {stream: grpc_settings.channel(*settings) for stream in STREAMS}
     metadata = (
       (grpc_settings.TOKEN, self._token.encode()),
       (grpc_settings.SESSION, uuid.uuid4().hex),

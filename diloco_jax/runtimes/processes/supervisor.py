@@ -404,7 +404,8 @@ class Supervisor:
     Args:
       number: SIGINT stops the run, and SIGTERM leaves its islands running.
     """
-    there = [x for x in self.syncers if x.child in self._running()]
+    running = self._processes.running
+    there = [x for x in self.syncers if x.child in running(SYNCER)]
     for place in there:
       assert place.child is not None
       # A process that is still starting may have inherited an ignored SIGINT.
@@ -413,16 +414,13 @@ class Supervisor:
     asked_s = time.monotonic()
     while there:
       self._processes.poll()
-      there = [x for x in there if x.child in self._running()]
+      there = [x for x in there if x.child in running(SYNCER)]
       ages = [x.silent_s() for x in there if not x.is_saving(STOP_TIMEOUT_S)]
       waited_s = time.monotonic() - asked_s
       # A shard that is not saving has been silent for too long since the request.
       if min(waited_s, max(ages, default=0.0)) > STOP_TIMEOUT_S:
         return
       time.sleep(POLL_S)
-
-  def _running(self) -> list[Child]:
-    return self._processes.running(SYNCER)
 
   def _works(self, place: Place) -> bool:
     """Returns whether an island has joined, or another child has had a heartbeat."""

@@ -252,8 +252,7 @@ class ThreadRun:
     """After a failure: nobody may still write when the folder is removed."""
     self._leave |= dict.fromkeys(range(self._run.island_count), 'failed')
     self._stop_syncers('failed')
-    for thread in self._threads:
-      thread.join(JOIN_TIMEOUT_S)
+    _join(self._threads)
 
   def _guard(self, work: Any, *args: Any) -> None:
     try:

@@ -48,6 +48,7 @@ from diloco_jax.runtimes.virtual.engine.restart import Moment
 from diloco_jax.runtimes.virtual.engine.restart import Restart
 from diloco_jax.runtimes.virtual.engine.world import World
 from diloco_jax.runtimes.virtual.records import Records
+from diloco_jax.runtimes.virtual.records import own_step
 from diloco_jax.runtimes.virtual.writing import Writer
 from diloco_jax.storage import checkpoints
 from diloco_jax.storage import named
@@ -79,9 +80,8 @@ def _read(stored: Stored, group: str) -> dict[str, PyTree]:
 def reached_step(world: World) -> int:
   """Returns the global step, which a data-parallel job publishes only rarely."""
   step: int = world.syncer.state.global_step
-  if world.settings.data_parallel and (host := world.islands.get(0)):
-    own = world.settings.first_step + host.step - host.state.step_offset
-    step = max(step, own)
+  if world.settings.data_parallel and 0 in world.islands:
+    step = max(step, own_step(world))
   return step
 
 

@@ -52,7 +52,7 @@ def _arrays_of(host: IslandHost) -> islands.Island:
   return host.contents
 
 
-def _own_step(world: World) -> int:
+def own_step(world: World) -> int:
   """Returns the global step of a data-parallel job's island."""
   host = world.islands[0]
   step: int = world.settings.first_step + host.step - host.state.step_offset
@@ -153,7 +153,7 @@ class Records(Observer):
         self._step(name, event, old, new, own.trainer)
         self._watch_loss(world, new.island, new.incarnation, event.loss)
         if world.settings.data_parallel:  # It publishes its model only rarely.
-          self._evaluate_if_due(world, _own_step(world), own.params)
+          self._evaluate_if_due(world, own_step(world), own.params)
     for kind, fields in tape_records.decisions(actions):
       self._tapes[name].append(kind, fields)
       if world.scenario.pool and kind in ('joined', 'lapsed'):
@@ -186,7 +186,7 @@ class Records(Observer):
 
   def awaits_parameters(self, world: World) -> bool:
     """Returns whether it will evaluate a data-parallel job's finished step."""
-    return bool(world.settings.data_parallel) and self._is_due(_own_step(world))
+    return bool(world.settings.data_parallel) and self._is_due(own_step(world))
 
   def _evaluate_if_due(
     self, world: World, step: int, params: PyTree = None
