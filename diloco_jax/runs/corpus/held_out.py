@@ -77,7 +77,8 @@ def _rows(batches: Iterable[PyTree]) -> Iterator[PyTree]:
 
 def _batched(rows: Iterable[PyTree], size: int) -> Iterator[PyTree]:
   """The inverse of `_rows`. The zeros that fill the last batch are masked."""
-  for some in itertools.batched(rows, size):
+  unread = iter(rows)
+  while some := list(itertools.islice(unread, size)):
     padding = [jax.tree.map(np.zeros_like, some[0])] * (size - len(some))
     yield jax.tree.map(lambda *x: np.stack(x), *some, *padding)
 

@@ -71,7 +71,7 @@ def import_ray() -> Any:
   return ray
 
 
-def check_address(address: str) -> None:
+def check_address(address: str, timeout_s: float = REACH_S) -> None:
   """Raises UserError where there can be no cluster at an address.
 
   Ray itself would try for a minute, and then end the process.
@@ -86,7 +86,7 @@ def check_address(address: str) -> None:
   direct = [('grpc.enable_http_proxy', 0)]
   with grpc.insecure_channel(address, options=direct) as channel:
     try:
-      grpc.channel_ready_future(channel).result(REACH_S)
+      grpc.channel_ready_future(channel).result(timeout_s)
     except grpc.FutureTimeoutError as e:
       got = f'{address}, where no Ray cluster answers'
       raise UserError([Problem(WHERE, got, 'a running one', fix)]) from e
