@@ -259,7 +259,7 @@ class ValuesAreTrue(Observer, Checker):
     (payload, largest), p = encoded, event.fragment
     specs = self._contents.partition.specs(p)
     sent = A.decode(A.from_buffers(specs, SPARSE, payload.buffers))
-    steps = {name: -total * directions()[_plain(name)] for name in specs}
+    steps = {name: -total * directions()[name] for name in specs}
     made = residuals.Contribution(
       sent=jax.device_get(sent),
       residual=self._contents.residuals.pop((who, event.capture, p)),
@@ -324,7 +324,7 @@ class ValuesAreTrue(Observer, Checker):
     )
     # Keys are paths of the parameters; the toy's are one level deep.
     for name, got in delta.items():
-      want = -total * directions()[_plain(name)]
+      want = -total * directions()[name]
       # Δ is a difference of values as large as these: an outlier that came
       # before there were norms to compare it with makes them large.
       bound = TOLERANCE[payload.kind] * (1.0 + np.abs(want)) + ULP * largest
@@ -333,10 +333,6 @@ class ValuesAreTrue(Observer, Checker):
           f'{who} gives {float(np.ravel(got)[0]):.5f} of fragment {fragment}; '
           f'its steps make {float(np.ravel(want)[0]):.5f}'
         )
-
-
-def _plain(path: str) -> str:
-  return ''.join(x for x in path if x.isalpha())
 
 
 def run_seed(

@@ -37,7 +37,6 @@ class DifferenceError(Exception):
   """A tape is not what its machine would have written."""
 
   def __init__(self, path: str | os.PathLike, line: int, got: Any, want: Any):
-    self.line = line
     super().__init__(
       f'{path}:{line}: got {_shown(got)}, expected {_shown(want)}'
     )

@@ -30,7 +30,6 @@ class MalformedLineError(ValueError):
   """A whole line that is not what the file should hold."""
 
   def __init__(self, path: str | os.PathLike, line: int, detail: str) -> None:
-    self.path = str(path)
     self.line = line
     super().__init__(f'{path}:{line}: {detail}')
 

@@ -336,20 +336,6 @@ class IslandMetrics:
     with self._changed:
       self._skipped.append({'step': step, 'samples': [*map(list, samples)]})
 
-  def state(self, state: str) -> None:
-    """The island does something else than a step: a row without steps."""
-    now = self._clock()
-    with self._changed:
-      if self._fold is not None:
-        self._finish_row()
-      if self._fold is None:
-        self._fold = _Fold(now, state)
-        self._fold.step, self._fold.tokens = self._step, self._tokens
-        self._fold.data = self._data
-        self._finish_row()
-    if self._thread is None:
-      self._write_rows()
-
   def flush(self) -> None:
     """Ends the current row."""
     with self._changed:

@@ -242,18 +242,12 @@ class FoldTest(parameterized.TestCase):
   def test_another_state_begins_a_row(self):
     self.step()
     self.step(state='waiting', anchors_age_s=2.0)
-    self.metrics.state('saving')
     self.step()
     self.metrics.close()
     self.assertEqual(
       [(r['state'], r['steps']) for r in self.writer.rows],
-      [('training', 1), ('waiting', 1), ('saving', 0), ('training', 1)],
+      [('training', 1), ('waiting', 1), ('training', 1)],
     )
-    saving = self.writer.rows[2]
-    self.assertEqual((saving['step'], saving['tokens']), (2, 128))
-    self.assertEqual(saving['row_tokens'], 0)
-    self.assertIsNone(saving['loss'])
-    self.assertIsNone(saving['step_time_s'])
     self.assertEqual(self.writer.rows[1]['anchors_age_s'], 2.0)
 
   def test_calls_that_finish_none_or_several_steps(self):

@@ -17,16 +17,14 @@ class _SlicePrograms:
   """Reads and writes the slices that one fragment has of larger tensors."""
 
   def __init__(
-    self, slices: Mapping[str, Slice], shardings: Mapping[str, Sharding] | None
+    self, slices: Mapping[str, Slice], shardings: Mapping[str, Sharding]
   ):
     self.slices = slices
     self.tensors = sorted({x.tensor for x in slices.values()})
-    of_slices = of_tensors = None
-    if shardings is not None:
-      of_tensors = {name: shardings[name] for name in self.tensors}
-      of_slices = {
-        name: x.sharding(shardings[x.tensor]) for name, x in slices.items()
-      }
+    of_tensors = {name: shardings[name] for name in self.tensors}
+    of_slices = {
+      name: x.sharding(shardings[x.tensor]) for name, x in slices.items()
+    }
     self.read = jax.jit(self._read, out_shardings=of_slices)
     self.write = jax.jit(
       self._write, out_shardings=of_tensors, donate_argnums=0
@@ -48,7 +46,7 @@ def _slice_programs(
   shardings: tuple[tuple[str, Sharding], ...],
 ) -> _SlicePrograms:
   """Shares the compilations between the islands of a process."""
-  return _SlicePrograms(dict(slices), dict(shardings) or None)
+  return _SlicePrograms(dict(slices), dict(shardings))
 
 
 def _by_name(tree: PyTree) -> dict[str, PyTree]:
