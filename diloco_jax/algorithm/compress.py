@@ -233,6 +233,15 @@ class Encoded:
     )
 
 
+def with_specs(
+  arrays: Iterable[PyTree], codec: str | Codec, specs: Specs
+) -> Encoded:
+  """Returns the arrays that encode these tensors, in the order of their names."""
+  names = tuple(sorted(specs))
+  shapes = tuple(tuple(specs[name].shape) for name in names)
+  return Encoded(tuple(arrays), codec, names, shapes)
+
+
 def _codec(name: str | Codec) -> Codec:
   if isinstance(name, Codec):
     return name
@@ -271,16 +280,8 @@ def encode(tree: Mapping[str, Any], codec: str | Codec) -> Encoded:
     4 [1. 1.]
   """
   how = _codec(codec)
-  names = tuple(sorted(tree))
-  arrays: list[Any] = []
-  for name in names:
-    arrays.extend(how.encode(tree[name]))
-  return Encoded(
-    arrays=tuple(arrays),
-    codec=codec,
-    names=names,
-    shapes=tuple(tuple(tree[name].shape) for name in names),
-  )
+  arrays = (x for name in sorted(tree) for x in how.encode(tree[name]))
+  return with_specs(arrays, codec, tree)
 
 
 def has_state(codec: str | Codec) -> bool:
@@ -312,18 +313,16 @@ def encode_with_state(
   encoder = _codec(codec).encode
   if not isinstance(encoder, _OwnCodec):
     return encode(tree, codec), {}
-  names = tuple(sorted(tree))
   arrays: list[jax.Array] = []
   after: dict[str, jax.Array] = {}
-  for name in names:
+  for name in sorted(tree):
     leaves: list[PyTree] = []
     while (key := f'{len(leaves)}/{name}') in state:
       leaves.append(state[key])
     own, leaves = encoder.advance(tree[name], leaves or None, island)
     arrays.extend(own)
     after |= {f'{k}/{name}': x for k, x in enumerate(leaves)}
-  shapes = tuple(tuple(tree[name].shape) for name in names)
-  return Encoded(tuple(arrays), codec, names, shapes), after
+  return with_specs(arrays, codec, tree), after
 
 
 def decode(encoded: Encoded) -> dict[str, Any]:
@@ -462,10 +461,4 @@ def from_buffers(
     if buffer.ctypes.data % dtype.itemsize:
       buffer = buffer.copy()  # views of a wider dtype must be aligned
     arrays.append(buffer.view(dtype).reshape(shape))
-  names = tuple(sorted(specs))
-  return Encoded(
-    arrays=tuple(arrays),
-    codec=codec,
-    names=names,
-    shapes=tuple(tuple(specs[name].shape) for name in names),
-  )
+  return with_specs(arrays, codec, specs)

@@ -54,5 +54,5 @@ def encode(
   else:  # Threads would cost more than small tensors do.
     for place in places:
       encode_piece(place)
-  flat = tuple(x for name in names for x in arrays[name])
-  return A.Encoded(flat, codec, names, tuple(theta[x].shape for x in names))
+  flat = (x for name in names for x in arrays[name])
+  return compress.with_specs(flat, codec, theta)

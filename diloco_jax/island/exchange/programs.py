@@ -221,7 +221,9 @@ class Programs:
 
   def message(self, arrays: Group) -> A.Encoded:
     """Returns a group of the kind WIRE with its names and shapes."""
-    return _encoded(arrays, self._arithmetic.upload, self._message)
+    return compress.with_specs(
+      arrays.values(), self._arithmetic.upload, self._message
+    )
 
   @property
   def selection(self) -> Selection:
@@ -276,7 +278,10 @@ class Programs:
   def _decode(self, arrays: Group) -> Group:
     specs = self._tensors(self.shapes[NEW])
     return self._group(
-      NEW, A.decode(_encoded(arrays, self._design.download, specs))
+      NEW,
+      A.decode(
+        compress.with_specs(arrays.values(), self._design.download, specs)
+      ),
     )
 
   def _repeat(self, local: tuple[jax.Array, ...], anchor: Group) -> Group:
@@ -358,12 +363,6 @@ class Programs:
         yield receive.lower(
           local, shapes[RULE], given | {WIRE: {}, DELTA: {}}, island, BY_RULE
         )
-
-
-def _encoded(arrays: Group, codec: str | A.Codec, specs: Shapes) -> A.Encoded:
-  names = tuple(sorted(specs))
-  shapes = tuple(specs[x].shape for x in names)
-  return A.Encoded(tuple(arrays.values()), codec, names, shapes)
 
 
 def _initial_states(
