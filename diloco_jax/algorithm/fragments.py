@@ -56,6 +56,11 @@ def leaf_names(tree: Any) -> tuple[str, ...]:
   return _names_of(jax.tree.structure(tree))
 
 
+def by_name(tree: PyTree) -> dict[str, PyTree]:
+  """Returns the leaves by their `leaf_names`, in tree order."""
+  return dict(zip(leaf_names(tree), jax.tree.leaves(tree), strict=True))
+
+
 def describe(params: PyTree, tensors: str = AUTO) -> dict[str, Tensor]:
   """Returns the axes and the role of each tensor, by path.
 
@@ -326,11 +331,7 @@ def fragments_max(
 
 
 def _shapes(params: PyTree) -> dict[str, Shape]:
-  leaves = jax.tree.leaves(params)
-  return {
-    name: tuple(x.shape)
-    for name, x in zip(leaf_names(params), leaves, strict=True)
-  }
+  return {name: tuple(x.shape) for name, x in by_name(params).items()}
 
 
 def _is_worth_splitting(
@@ -447,7 +448,6 @@ def partition(
   Streaming DiLoCo (arXiv 2501.18512, section 2.2), the other two.
   """
   names = leaf_names(params)
-  leaves = jax.tree.leaves(params)
   most = fragments_max(params, strategy, split, tensors, whole_matrices)
   if not 1 <= num_fragments <= most:
     raise ValueError(
@@ -458,7 +458,7 @@ def partition(
     raise ValueError('two tensors have the same path')
   cutter = _Cutter(params, tensors, split, whole_matrices, is_embedding)
   shapes, stacked, described = cutter.shapes, cutter.stacked, cutter.described
-  dtypes = {name: str(x.dtype) for name, x in zip(names, leaves, strict=True)}
+  dtypes = {name: str(x.dtype) for name, x in by_name(params).items()}
   in_layers = tuple(name for name in names if name not in stacked)
   placed = _places_of_layers(in_layers, num_fragments, strategy)
   slices: dict[str, Slice] = {}

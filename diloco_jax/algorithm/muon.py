@@ -69,11 +69,6 @@ def matrix_axes(described: Described) -> Axes:
   }
 
 
-def _by_name(tree: PyTree) -> Tensors:
-  names = fragments.leaf_names(tree)
-  return dict(zip(names, jax.tree.leaves(tree), strict=True))
-
-
 def _orthogonalized(matrix: jax.Array, *, bf16: bool) -> jax.Array:
   """Returns the result of the Newton-Schulz iteration.
 
@@ -157,7 +152,7 @@ def muon(
       momentum,
       1,
     )
-    tensors = _by_name(nesterov)
+    tensors = fragments.by_name(nesterov)
     own = {k: (axes or {}).get(k) or MuonDimensionNumbers() for k in tensors}
     results = _all_orthogonalized(tensors, own)
     scaled = [_gain(x.shape, own[k]) * results[k] for k, x in tensors.items()]

@@ -7,6 +7,7 @@ import jax
 from jax.sharding import Sharding
 
 from diloco_jax import algorithm as A
+from diloco_jax.algorithm import fragments
 from diloco_jax.algorithm.slices import Slice
 from diloco_jax.pytrees import PyTree
 
@@ -49,12 +50,8 @@ def _slice_programs(
   return _SlicePrograms(dict(slices), dict(shardings))
 
 
-def _by_name(tree: PyTree) -> dict[str, PyTree]:
-  return dict(zip(A.leaf_names(tree), jax.tree.leaves(tree), strict=True))
-
-
 def _replaced(params: PyTree, tensors: Device) -> PyTree:
-  leaves = _by_name(params) | tensors
+  leaves = fragments.by_name(params) | tensors
   return jax.tree.unflatten(jax.tree.structure(params), leaves.values())
 
 
@@ -63,7 +60,7 @@ class Views:
 
   def __init__(self, partition: A.Partition, shardings: PyTree) -> None:
     self._partition = partition
-    by_name = tuple(_by_name(shardings).items())
+    by_name = tuple(fragments.by_name(shardings).items())
     self._sliced = {}
     for p, names in enumerate(partition.names):
       if own := [x for x in names if x in partition.slices]:
@@ -86,7 +83,7 @@ class Views:
     sliced = self._sliced.get(fragment)
     if sliced is None:
       return self._partition.take(params, fragment)
-    leaves = _by_name(params)
+    leaves = fragments.by_name(params)
     leaves |= sliced.read({name: leaves[name] for name in sliced.tensors})
     return {name: leaves[name] for name in self._partition.names[fragment]}
 
@@ -95,7 +92,7 @@ class Views:
     sliced = self._sliced.get(fragment)
     if sliced is None:
       return self._partition.put(params, fragment, values)
-    leaves = _by_name(params)
+    leaves = fragments.by_name(params)
     whole = {x: value for x, value in values.items() if x not in sliced.slices}
     written = sliced.write(
       {name: leaves[name] for name in sliced.tensors},
@@ -104,7 +101,7 @@ class Views:
     return _replaced(params, whole | written)
 
   def warm_up(self, params: PyTree) -> None:
-    leaves = _by_name(params)
+    leaves = fragments.by_name(params)
     for p, sliced in self._sliced.items():
       local = self.view(params, p)
       sliced.write.lower(  # Running it would donate the parameters.

@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.island.exchange import views
+from diloco_jax.algorithm.fragments import by_name
 from diloco_jax.protocol import messages as m
 from diloco_jax.training import sharding
 from diloco_jax.transport.base import Payload
@@ -48,7 +48,7 @@ def main():
 
   collectives = []
   for p, sliced in fragments.devices.boundary._views._sliced.items():
-    leaves = views._by_name(params)
+    leaves = by_name(params)
     tensors = {name: leaves[name] for name in sliced.tensors}
     values = sliced.read(tensors)
     for text in (
