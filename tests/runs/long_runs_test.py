@@ -174,6 +174,8 @@ def test_the_cache_never_changes_the_summary(young, damage):
 def test_a_rebuild_delays_nobody_and_no_old_value_is_served(
   runs, young, monkeypatch
 ):
+  relayed = []
+  monkeypatch.setattr(summarizer, '_relay', lambda x: relayed.extend(x.stdout))
   monkeypatch.setattr(live_reader, 'FAR_BEHIND_BYTES', 100_000)
   monkeypatch.setattr(summarizer, 'EVERY_BYTES', 1)
   monkeypatch.setattr(dashboard, 'FRESH_S', 0.0)
@@ -190,6 +192,7 @@ def test_a_rebuild_delays_nobody_and_no_old_value_is_served(
   with contextlib.closing(summarizer.Summarizer(young.root, 1)) as background:
     background.check()
     assert background._process.wait() == 0
+  assert not relayed
   assert f'diloco_merges_total {step}.0\n' in prometheus.text(board.latest())
 
 

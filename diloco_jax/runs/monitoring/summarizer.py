@@ -14,6 +14,8 @@ from diloco_jax.telemetry import logs
 from diloco_jax.telemetry.analysis.live_reader import RunView
 
 EVERY_BYTES = 4 << 20  # Of new log lines.
+# With `-m`, Python would warn that the package has already imported this module.
+_PROGRAM = f'import sys; from {__name__} import main; main(*sys.argv[1:])'
 
 
 class Summarizer:
@@ -36,7 +38,7 @@ class Summarizer:
       return
     self._size = size
     self._process = subprocess.Popen(
-      [sys.executable, '-m', __name__, str(self._workdir), str(self._shards)],
+      [sys.executable, '-c', _PROGRAM, str(self._workdir), str(self._shards)],
       stdin=subprocess.PIPE,
       stdout=subprocess.PIPE,
       stderr=subprocess.STDOUT,
@@ -79,7 +81,3 @@ def main(workdir: str, shards: str) -> None:
     view.save()
   except OSError as error:
     sys.exit(f'the logs will be summarized later: {error}')
-
-
-if __name__ == '__main__':
-  main(*sys.argv[1:])
