@@ -13,6 +13,7 @@ from diloco_jax.algorithm import outer
 from diloco_jax.algorithm import uploads as uploads_lib
 from diloco_jax.algorithm.uploads import Tensors
 from diloco_jax.pytrees import PyTree
+from diloco_jax.syncer import combining
 from diloco_jax.transport.base import Payload
 
 
@@ -83,11 +84,16 @@ class OverSenders:
 
   def combined(
     self,
+    fragment: int,
     deltas: Sequence[Tensors],
     weights: Sequence[float],
-    masks: uploads_lib.Masks,
+    islands: Sequence[int],
   ) -> Tensors:
     """Applies a built-in rule, or for the isotropic one its mean."""
+    missing = combining.bucket(len(deltas), self._uploads.islands) - len(deltas)
+    deltas = [*deltas, *[deltas[0]] * missing]
+    weights = [*weights, *[0.0] * missing]
+    masks = self.masks(fragment, [*islands, *[0] * missing], weights)
     given = np.array(weights, np.float32)
     complete = [{k: x for k, x in y.items() if k not in masks} for y in deltas]
     merged: Tensors = self._complete(complete[0], complete, given)

@@ -255,6 +255,18 @@ def test_an_absent_owner_leaves_its_value_and_its_outer_state():
   np.testing.assert_array_equal(has_changed, [[0, 1, 1, 1, 1, 0]] * 2)
 
 
+def test_no_merge_compiles_after_the_warm_up(caplog):
+  store, chosen = store_of()
+  store.warm_up(ISLANDS)
+  ones = optax.tree.ones_like(START)
+  for islands in (0, 1, 2), (1,):
+    deltas = [store.inspect(0, payload_of(chosen, k, ones))[0] for k in islands]
+    origins = [diloco_jax.protocol.actions.Origin(k, 0, 1, 1) for k in islands]
+    with jax.log_compiles():
+      store.merge(0, deltas, [1.0] * len(islands), origins=origins)
+  assert not [x for x in caplog.messages if x.startswith('Compiling')]
+
+
 def test_the_payload_of_another_filter_is_rejected():
   store, _ = store_of()
   _, other = store_of(lambda path, k, m: overlapping(path, (k + 1) % m, m))
