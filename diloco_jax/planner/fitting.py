@@ -77,7 +77,8 @@ def adjustments(
     for sizes in (old, new)
   )
   rows, rest = divmod(run.data.batch * run.inner.accumulate, after)
-  if keeps_batch and not rest and 'inner.accumulate' not in given:
+  is_free = not {'inner.accumulate', 'data.batch'} & set(given)
+  if keeps_batch and not rest and is_free:
     least = min(rows, math.ceil(run.inner.accumulate * before / after))
     parts = next(n for n in range(least, rows + 1) if rows % n == 0)
     changed = (

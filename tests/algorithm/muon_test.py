@@ -111,6 +111,8 @@ def test_the_user_and_an_old_gpu_decide_against_bfloat16():
   assert products('h100:1', plain | {'inner.muon_bf16': False})[1] == {
     'float32'
   }
+  method = {'method': 'muloco', 'inner.muon_bf16': False}
+  assert products('h100:1', method)[1] == {'float32'}
   assert products('', plain | {'inner.muon_bf16': True})[1] == {'bfloat16'}
   assert products('', plain, muon_bf16=True)[1] == {'bfloat16'}
   with jax.default_matmul_precision('highest'):

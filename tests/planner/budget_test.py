@@ -16,6 +16,7 @@ from diloco_jax.config.builtin import pretrain
 from diloco_jax.config.builtin import pretrain_1b
 from diloco_jax.errors import UserError
 from diloco_jax.planner import estimate
+from diloco_jax.planner import fitting
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runs import assembly
 from diloco_jax.sweeps import design
@@ -195,3 +196,14 @@ def test_a_step_is_proportional_to_its_tokens(layers, step_ms):
   base.data.batch = 4
   run = design.of_arm(base, 'arm', layers, 0)
   assert math.isclose(run.config.launch.step_floor_ms, step_ms)
+
+
+def test_a_given_batch_keeps_the_number_of_microbatches():
+  config = config_lib.default_config()
+  config.mesh.topology, config.mesh.fsdp, config.data.batch = 'h100:4', 4, 8
+  run = config_lib.resolve(config)
+  found = [
+    fitting.adjustments(run, 2, 1, given, keeps_batch=True)
+    for given in ((), ['data.batch'])
+  ]
+  assert [x.get('inner.accumulate', 1) for x in found] == [2, 1]
