@@ -43,8 +43,8 @@ from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
+from diloco_jax.island.rhythm import Backlog
 from diloco_jax.island.rhythm import Rhythm
-from diloco_jax.island.rhythm import floor_for_merges
 from diloco_jax.island.state_copies import StateCopies
 from diloco_jax.island.step_log import StepLog
 from diloco_jax.protocol import actions as a
@@ -119,7 +119,7 @@ class Island:
     self.adopted_at = time.monotonic()
     self.data_times: Callable[[], DataTimes] = DataTimes  # For the log.
     self.rhythm = Rhythm()
-    self._adopted_steps = [state.step] * state.settings.fragments
+    self._backlog = Backlog(state.settings, state.step)
     self._log = StepLog()
     self._metrics: scalars.Scalars | None = None  # Of `finished_step`.
     self._settings = state.settings
@@ -344,8 +344,7 @@ class Island:
     """Returns the time that these steps should take for the merges to keep up."""
     if not self._loop.state.peer:  # No merge will come.
       return 0.0
-    age = (self._step - min(self._adopted_steps)) / self.rhythm.speed
-    return floor_for_merges(self._settings, age, steps)
+    return self._backlog.floor_s(self._step, steps, self.rhythm.speed)
 
   def wait_for_end(self, extra: PyTree) -> None:
     """Takes part in the rest of a run with a shared budget, without any step."""
@@ -630,7 +629,6 @@ class Island:
     params = self.params if in_place else None
     for adopt in plan.adopt:
       params = self._fragments.adopt(params, adopt.fragment, adopt.version)
-      self._adopted_steps[adopt.fragment] = self._step
     for order in plan.capture:
       self._fragments.capture(params, order.fragment, order.capture)
     if in_place:
@@ -639,6 +637,7 @@ class Island:
       self._plan = plan
       self.turns_to = plan.samples or self.turns_to
       self.run_progress = plan.progress or self.run_progress
+    self._backlog.note(plan)
     if plan.adopt:
       self.adopted_at = time.monotonic()
     self._copies.give_if_due(plan)

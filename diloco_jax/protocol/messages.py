@@ -341,6 +341,8 @@ class Pull:
   fragment: int
   slot: int = -1  # lock step: the slot whose capture is meant
   drain: bool = False
+  # The round has opened so late that it stretches the period.
+  is_late: bool = added(False)
 
 
 @frozen

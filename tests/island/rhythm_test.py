@@ -7,6 +7,8 @@ from absl.testing import absltest
 import pytest
 
 from diloco_jax.island import rhythm as rhythm_lib
+from diloco_jax.protocol import actions as a
+from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings
 
 
@@ -87,7 +89,23 @@ class RhythmTest(absltest.TestCase):
   ],
 )
 def test_the_floor_for_merges(changes, age, call_steps, floor_s):
+  backlog = backlog_of(**changes)
+  backlog.note(captured(age, is_late=True))
+  assert backlog.floor_s(age, call_steps) == pytest.approx(floor_s)
+
+
+def backlog_of(**changes):
   usual = settings.Settings(2, (8,), '', '', period=24, overlap=0, steps=600)
-  changed = dataclasses.replace(usual, **changes)
-  found = rhythm_lib.floor_for_merges(changed, age, call_steps)
-  assert found == pytest.approx(floor_s)
+  return rhythm_lib.Backlog(dataclasses.replace(usual, **changes), 0)
+
+
+def captured(step, *, is_late):
+  order = a.CaptureOrder(0, m.CaptureId(1, 1), is_late)
+  return a.StepPlan(step=step, capture=(order,))
+
+
+def test_a_fast_island_keeps_its_speed_until_a_timely_round_stalls():
+  backlog = backlog_of()
+  backlog.note(captured(96, is_late=False))
+  assert backlog.floor_s(120) == backlog.floor_s(120, speed=0.5) == 0
+  assert backlog.floor_s(121) == rhythm_lib.STEP_MAX_S

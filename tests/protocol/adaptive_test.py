@@ -3,6 +3,7 @@
 import dataclasses
 import itertools
 import statistics
+from unittest import mock
 
 from absl.testing import absltest
 from absl.testing import parameterized
@@ -13,6 +14,7 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import Limits
 from diloco_jax.protocol.settings import Settings
 from diloco_jax.protocol.syncer import machine as syncer
+from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer import tape_reader
 from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
@@ -131,6 +133,16 @@ class PeriodTest(parameterized.TestCase):
     self.assertLessEqual(max(run.in_flight[len(run.in_flight) // 2 :]), 8)
     (warning,) = run.lines('pace_warning')
     self.assertIsNone(warning['overlap_that_would_do'])
+
+  def test_only_rounds_that_stretch_the_period_are_late(self):
+    def late_share(compute):
+      with mock.patch.object(rounds, '_open', wraps=rounds._open) as opened:
+        Run(scenario(24, compute, steps=200)).finish()
+      return statistics.fmean(x.args[1].is_late for x in opened.call_args_list)
+
+    saturated = ComputeSettings(encode_s=2.0, stage_s=1.0, one_worker=True)
+    self.assertGreater(late_share(saturated), 0.5)
+    self.assertEqual(late_share(None), 0)
 
   def test_a_fixed_overlap_is_kept(self):
     run = Run(scenario(12, BUSY, adaptive_overlap=False)).finish()

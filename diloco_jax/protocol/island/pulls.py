@@ -39,9 +39,8 @@ def capture_pulled(turn: Turn) -> list[a.CaptureOrder]:
     if turn.state.boundary == held.step0:
       turn.decline(pull)
       continue
-    orders.append(
-      turn.capture(p, round_id=pull.round, slot=-1, at=held.pull_at)
-    )
+    order = turn.capture(p, round_id=pull.round, slot=-1, at=held.pull_at)
+    orders.append(order._replace(is_late=pull.is_late))
   return orders
 
 

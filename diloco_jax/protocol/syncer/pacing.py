@@ -79,6 +79,13 @@ def charged(turn: Turn, island: s.Island) -> int:
   return max(least, min(most, island.pace.credits - stride))
 
 
+def is_late(turn: Turn) -> bool:
+  """Returns whether most pacers lose credits if a round opens now."""
+  pacers, stride = turn.pacers(), turn.settings.stride
+  losers = sum(charged(turn, x) < x.pace.credits - stride for x in pacers)
+  return 2 * losers > len(pacers)
+
+
 def rounds_max(turn: Turn) -> int:
   """Returns how many rounds may be in flight while islands train."""
   settings, estimates = turn.settings, turn.state.estimates

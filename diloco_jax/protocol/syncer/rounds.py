@@ -75,6 +75,7 @@ def _open(turn: Turn, opening: Opening) -> None:
     members=tuple(s.Member(x, turn.islands[x].incarnation) for x in members),
     owner=opening.owner,
     drain=turn.state.phase == s.DRAINING,
+    is_late=opening.is_late,
     behind=len(turn.rounds),
   )
   turn.open_round(rnd)
@@ -129,6 +130,7 @@ def ask_members(turn: Turn, round_id: m.RoundId) -> None:
         fragment=rnd.fragment,
         slot=rnd.slot,
         drain=rnd.drain,
+        is_late=rnd.is_late,
       ),
     )
   if members != list(rnd.members):

@@ -233,6 +233,7 @@ class Round(Record):
   members: tuple[Member, ...]  # by island id
   owner: int = -1  # `each`: the island whose round it is
   drain: bool = False
+  is_late: bool = False  # As in `messages.Pull`.
   behind: int = 0  # Rounds that were in flight when it opened.
   usual_steps: int = 0  # In the contributions that set the pace, once closed.
   progress: float = 0.0  # As in `actions.Merge`.

@@ -25,6 +25,7 @@ class Opening(NamedTuple):
       it needs all members.
     timeout_at: When it closes even without a quorum.
     owner: The only training island that gets its result at once, or -1 for all.
+    is_late: Whether the delay of its opening stretches the period.
   """
 
   fragment: int
@@ -33,6 +34,7 @@ class Opening(NamedTuple):
   quorum: int = 0
   timeout_at: float = s.NEVER
   owner: int = -1
+  is_late: bool = False
 
 
 class Policy(abc.ABC):

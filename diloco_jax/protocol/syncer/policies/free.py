@@ -59,10 +59,11 @@ class Free(Policy):
       if len(turn.rounds) >= in_flight_max:
         return
       slot_order.take(turn, slot)
+      is_late = not is_paid and pacing.is_late(turn)
       if not is_paid:
         for island in turn.live():
           pacing.set_credits(turn, island.id, pacing.charged(turn, island))
-      yield _opening(turn, slot)
+      yield _opening(turn, slot)._replace(is_late=is_late)
 
 
 def _speed_if_due(island: s.Island, stride: int) -> float | None:
