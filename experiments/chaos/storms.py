@@ -2,8 +2,8 @@ r"""The storm, and the same run without faults, for some seeds.
 
   python experiments/chaos/storms.py --seeds=0,1,2 --folder=runs/storms
 
-Each seed takes 11 minutes under faults, and 5 to 8 for its reference: the
-same configuration and steps without faults and without the floor. A row for
+Each seed takes 11 minutes under faults, and about 5 for its reference: the
+same configuration in virtual time, without faults. A row for
 each is appended to storms.jsonl.
 """
 
@@ -12,7 +12,7 @@ import pathlib
 
 import studies
 
-REFERENCE = ('--config.chaos=', '--config.launch.step_floor_ms=0.0')
+REFERENCE = ('--config.chaos=', '--config.launch.runtime=virtual')
 KEPT = (
   'status', 'inner_steps_total', 'merges', 'effective_h', 'eval_loss',
   'train_s', 'goodput', 'global_downtime_s', 'islands_live',
