@@ -62,17 +62,12 @@ def many_islands():
 def storm():
   rows = read('chaos/storms.jsonl', arm='storm')
   faults = np.mean([sum(x['chaos']['injected'].values()) for x in rows])
-  crashes = [
-    x
-    for row in rows
-    for x in row['faults']
-    if x['kind'] == 'death' and x['target'].startswith('island')
-  ]
   return len(rows), [
     faults,
     mean(rows, 'train_s') / 60,
     100 * mean(rows, 'goodput'),
-    mean([x for x in crashes if x['back_s']], 'back_s'),
+    mean(rows, 'eval_loss'),
+    mean(read('chaos/storms.jsonl', arm='reference'), 'eval_loss'),
   ]
 
 
