@@ -79,6 +79,10 @@ class Whole(Record):
     return self.parts[0].incarnation
 
   @property
+  def peer(self) -> str:
+    return self.parts[0].peer
+
+  @property
   def dismissed(self) -> str:
     return self.parts[0].dismissed
 
