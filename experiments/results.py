@@ -42,7 +42,7 @@ def text() -> str:
 def reported_text(folder: pathlib.Path) -> str:
   """Returns this machine's text if a study has run on it, or else its first one."""
   texts = [str(row['text']) for row in _lines(folder) if 'text' in row]
-  return text() if text() in texts else texts[0]
+  return texts[0] if texts and text() not in texts else text()
 
 
 def _lines(folder: pathlib.Path) -> list[Row]:

@@ -95,3 +95,7 @@ def test_results_of_another_text_are_not_taken_for_ones_own(
   assert 'do not compare' in capsys.readouterr().err
   with pytest.raises(NameError, match='_trainer'):  # It wants to train.
     run.reported('diloco')
+
+
+def test_a_study_without_data_reports_this_machines_text(tmp_path):
+  assert results.reported_text(tmp_path) == results.text()
