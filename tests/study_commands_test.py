@@ -1,7 +1,7 @@
 """Each documented command of a study gets as far as its first training run.
 
 It runs in a copy of `experiments/` without the stored results, so that it has work to
-do. A command that only reads results must finish.
+do, unless it repeats them. A command that only reads results must finish.
 """
 
 import hashlib
@@ -69,7 +69,7 @@ def _run(line, folder):
   sys.path[:0] = '.', str(ROOT)
   shutil.copytree(ROOT / 'experiments', 'experiments')
   named = re.search(r'experiments([./]\w+)*', line)[0].removesuffix('.py')
-  if not any(x in line for x in READERS):
+  if not any(x in line for x in (*READERS, '--repeat')):
     for path in pathlib.Path(named.replace('.', '/')).parent.glob('*.jsonl'):
       path.unlink()
   for pool, name in re.findall(r'--(\w+)=(\S+-trace\.csv)', line):

@@ -215,9 +215,15 @@ def main() -> None:
     enter(args.method, links, workdir)
     return
   if args.repeat:
-    for x in report.stored():
-      if x['arm'] in args.arms and x['link'] in links and x['seed'] == SEEDS[0]:
-        repeat(x, workdir, setting.HERE)
+    winners = [
+      x
+      for x in report.stored()
+      if x['arm'] in args.arms and x['link'] in links and x['seed'] == SEEDS[0]
+    ]
+    if not winners:
+      parser.error('no winners are stored; omit --repeat to search for them')
+    for winner in winners:
+      repeat(winner, workdir, setting.HERE)
     return
   own = [x for x in report.stored() if x['text'] == results.text()]
   stored = report.by_arm(own)
