@@ -61,10 +61,10 @@ class Opening:
     # An optimizer's program may depend on the length of its schedule.
     run = self._work.run
     inner = dataclasses.replace(run.inner, total_steps=before.inner.total_steps)
-    run = dataclasses.replace(run, steps=before.steps, inner=inner)
+    scheduled = dataclasses.replace(run, steps=before.steps, inner=inner)
     omitted = work_lib.INITIAL_MODEL, work_lib.FAULTS, work_lib.HELD_OUT_DATA
     with contextlib.suppress(Exception):  # Training reports the cause.
-      work = Work(run, self._work.task)
+      work = Work(run, self._work.task, scheduled)
       return verification.compare(
         work, workdir, step, whole=whole, omitted=omitted
       )

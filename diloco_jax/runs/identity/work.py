@@ -117,10 +117,15 @@ def _own_options(run: RunConfig, task: 'Pipeline') -> str:
 
 
 class Work:
-  """A run with its task. Each call of a part reads or traces it anew."""
+  """A run with its task. Each call of a part reads or traces it anew.
 
-  def __init__(self, run: RunConfig, task: Task) -> None:
-    self.run, self.task = run, task
+  The optimizers and rules are built for `scheduled`, which is `run` by default.
+  """
+
+  def __init__(
+    self, run: RunConfig, task: Task, scheduled: RunConfig | None = None
+  ) -> None:
+    self.run, self.task, self._scheduled = run, task, scheduled or run
     self._islands: dict[object, Task] = {}
     self._held_out_batch: PyTree = None
 
@@ -129,7 +134,7 @@ class Work:
     """The same with another call of the task's factory, if it has one."""
     if not extensions.is_path(self.run.task):
       return self
-    return Work(self.run, assembly.make_task(self.run))
+    return Work(self.run, assembly.make_task(self.run), self._scheduled)
 
   @functools.cached_property
   def _pooled(self) -> Task:
@@ -236,5 +241,7 @@ class Work:
         or extensions.is_path(flat[name])
         or method_lib.is_part(flat[name])
       ):
-        parts[name] = functools.partial(programs.of_setting, run, task, name)
+        parts[name] = functools.partial(
+          programs.of_setting, self._scheduled, task, name
+        )
     return dict(sorted(parts.items()))

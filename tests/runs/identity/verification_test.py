@@ -514,6 +514,26 @@ def test_an_extension_with_the_same_code_names_no_change(tmp_path, capsys):
   assert 'resumes with a change' not in ''.join(capsys.readouterr())
 
 
+@pytest.mark.parametrize(
+  'settings',
+  [{}, {'preset': 'data_parallel'}, {'launch.unequal': '1.launch.speed=0.5'}],
+)
+def test_the_data_of_an_extension_may_depend_on_its_steps(
+  settings, tmp_path, capsys
+):
+  def make(config):
+    return Labelled((0, config.steps // 8))
+
+  def params(steps):
+    own = settings | {'steps': steps, 'sync.period': None}
+    return complete(make, tmp_path, 'threads', **own).params
+
+  params(16)
+  first = params(24)
+  assert 'resumes with a change of the data' in ''.join(capsys.readouterr())
+  regression.assert_same(params(24), first)
+
+
 def test_a_factory_may_change_the_options_of_a_built_in_task(tmp_path):
   def run(seed=0, **options):
     def make(config):
