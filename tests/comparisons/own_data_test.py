@@ -261,7 +261,11 @@ def test_what_version_0_8_has_stored_reads_as_before(tmp_path, capsys):
   expected = releases.call('3482ee0d', _stored_by_the_release, str(tmp_path))
   np.testing.assert_allclose(_continued(f'{tmp_path}/job'), expected, atol=1e-6)
   before = set((tmp_path / 'sweep/runs').iterdir())
-  diloco_jax.sweep(_swept(), tmp_path / 'sweep')
+  config = _swept()
+  with pytest.raises(UserError, match='keep_unverified=True'):
+    diloco_jax.sweep(config, tmp_path / 'sweep')
+  config.checkpoint.keep_unverified = True
+  diloco_jax.sweep(config, tmp_path / 'sweep')
   # Only the baseline, which had read one island's data, is trained again.
   after = set((tmp_path / 'sweep/runs').iterdir())
   assert before < after and len(after - before) == 1
