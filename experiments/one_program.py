@@ -33,6 +33,7 @@ from diloco_jax.config import schema
 from diloco_jax.config import serialization
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
+from diloco_jax.migrations import script_folders
 from diloco_jax.pytrees import PyTree
 from diloco_jax.roles.multihost import Seat
 from diloco_jax.run_dir import RunDir
@@ -236,9 +237,8 @@ def _train_by_flags(args: flags.FlagValues) -> int:
     args.workdir if '://' in args.workdir else os.path.abspath(args.workdir)
   )
   path = epath.Path(folder)
-  if (path / RunDir().script_metadata).exists() and ocp.utils.checkpoint_steps(
-    path
-  ):
+  metadata = path / script_folders.metadata(RunDir())
+  if metadata.exists() and ocp.utils.checkpoint_steps(path):
     run = settling.settled(config_lib.resolve(args.config, flags=given), None)
     options = ocp.CheckpointManagerOptions(
       save_interval_steps=args.save_every, max_to_keep=run.checkpoint.keep
