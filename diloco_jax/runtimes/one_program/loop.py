@@ -312,6 +312,8 @@ class Loop:
     if self._saver.saved_step != self._position.step:
       with self._hosts.failing_together():
         self._batches.streams.save()
+      if self._records is not None:
+        self._records.flush()  # A resume would not record these steps again.
       self._saver.start(self.carry, self._position, in_background=in_background)
       self._saving = self._position, self._trained_state()
 

@@ -205,11 +205,15 @@ class Records:
       **fields,
     )
 
+  def flush(self) -> None:
+    """Writes the islands' steps since their last rows."""
+    for island in self._islands:
+      island.flush()
+
   def evaluation(
     self, step: int, measured: Mapping[str, float], *, final: bool
   ) -> None:
-    for island in self._islands:
-      island.flush()
+    self.flush()
     self._evaluator.row(
       t_s=round(self._now(), 3),
       global_step=step,

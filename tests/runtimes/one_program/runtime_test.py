@@ -25,6 +25,7 @@ from diloco_jax.host.fs import locations
 from diloco_jax.runtimes.one_program import batches
 from diloco_jax.runtimes.one_program import loop
 from diloco_jax.runtimes.one_program import program
+from diloco_jax.runtimes.one_program import records
 from diloco_jax.storage import arrays
 from diloco_jax.training import sharding
 from diloco_jax.training import skipping
@@ -206,6 +207,24 @@ def test_a_resume_keeps_what_was_trained_or_is_refused(tmp_path, capsys):
     shutil.rmtree(tmp_path / folder)
   with pytest.raises(UserError, match='intact checkpoint or model'):
     train(configured(steps=18), tmp_path)
+
+
+@integration
+def test_a_kill_loses_no_record_of_the_saved_steps(tmp_path, monkeypatch):
+  whole, killed = tmp_path / 'whole', tmp_path / 'killed'
+  config = configured(checkpoint__every_s=1e-9, checkpoint__time_share=1.0)
+  saved = records.Records.saved
+
+  def copying(self, position, state):
+    saved(self, position, state)
+    if position.step == 3:
+      shutil.copytree(whole, killed)
+
+  monkeypatch.setattr(host_memory, 'available_bytes', lambda: 0)
+  with mock.patch.object(records.Records, 'saved', copying):
+    train(config, whole)
+  summary = train(config, killed).summary
+  assert summary['tokens_trained'] >= summary['tokens_merged']
 
 
 @integration
