@@ -159,6 +159,8 @@ class Experts(nnx.Module):
     gate = jnp.einsum(
       'ebcd,edf->ebcf', taken_ExBxCxD, self._cast('gate', dtype)
     )
+    # XLA would otherwise join both products, and so copy the experts' weights.
+    taken_ExBxCxD = jax.lax.optimization_barrier(taken_ExBxCxD)
     up = jnp.einsum('ebcd,edf->ebcf', taken_ExBxCxD, self._cast('up', dtype))
     made_ExBxCxD = placement.by_expert(
       jnp.einsum(
