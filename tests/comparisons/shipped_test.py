@@ -6,6 +6,7 @@ A small model stands in for the config's own, and long runs are shortened.
 import importlib
 import pkgutil
 import re
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,12 @@ from diloco_jax.config import schema
 from tests import releases
 from tests.comparisons import regression
 from tests.conformance import trial
+
+# These quantize their messages, which the release encodes in NumPy and not in XLA.
+ROUNDED_DIFFERENTLY = (
+  'muloco_scaled', 'muon_int4', 'pretrain_1b', 'pretrain_1b_gpu', 'pretrain_tiny',
+  'streaming_diloco',
+)  # fmt: skip
 
 
 class Task(regression.Task):
@@ -53,7 +60,10 @@ def _observed(name):
     result = diloco_jax.run(Task(), regression.config_of(settings), 'virtual')
   return {
     'warnings': re.findall('warning: (.*)', output.getvalue()),
-    **{x: result.summary[x] for x in ('tokens_merged', 'params_digest')},
+    **{
+      x: result.summary[x]
+      for x in ('tokens_merged', 'params_digest', 'eval_loss')
+    },
   }
 
 
@@ -74,4 +84,7 @@ def test_no_shipped_config_has_a_new_warning_or_result(tmp_path, monkeypatch):
   from diloco_jax.migrations.settings import RENAMED_CONFIGS
 
   today = {x: _observed(RENAMED_CONFIGS.get(x, x)) for x in released}
+  for name in ROUNDED_DIFFERENTLY:
+    loss = pytest.approx(released[name]['eval_loss'], rel=1e-4)
+    released[name] |= {'params_digest': mock.ANY, 'eval_loss': loss}
   assert today == released

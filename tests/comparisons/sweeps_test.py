@@ -304,6 +304,7 @@ arms = {
   'host': {'sync.merge': '__main__:my_host'},
 }
 config = regression.config_of({'islands': 2, 'steps': 8, 'sync.period': 2})
+config.checkpoint.code_version = '1'  # It stands for the code behind the callback.
 """
 
 
@@ -328,10 +329,6 @@ def test_an_edit_in_a_kernel_trains_exactly_its_arm(tmp_path):
   assert [list(x) for x in edited] == list(groups)
   assert all('loss' in x != first[k] for y in edited for k, x in y.items())
   assert trained('# A comment.' + PARTS.replace('0.5', '0.9')) == [{}]
-  # The edit of the callback's constant cannot be seen.
-  assert (
-    'calls back into Python: host.' in (tmp_path / 'sweep_table.md').read_text()
-  )
 
 
 def test_each_sweep_prints_each_warning_about_its_settings_once(

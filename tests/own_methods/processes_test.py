@@ -107,7 +107,13 @@ def test_an_island_and_the_syncer_are_killed(tmp_path):
 @pytest.mark.parametrize('runtime', ['processes', 'one_program'])
 def test_plan_and_sweep_know_the_method(runtime, tmp_path):
   settings = METHOD | {'launch.runtime': runtime}
-  assert "island rule's state" in command('plan', tmp_path, settings)
+  with_rule, without = (
+    json.loads(command('plan', tmp_path, x, '--json'))['chip']
+    for x in (settings, {'launch.runtime': runtime})
+  )
+  assert (
+    sum(with_rule.values()) >= sum(without.values()) + without['parameters']
+  )
   command(
     'sweep',
     tmp_path,

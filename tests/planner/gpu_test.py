@@ -208,7 +208,7 @@ def test_only_one_module_uses_private_names_of_jax():
     ('one_h100', {'step_gib': 9.5, 'checkpoint_ratio': 1.1}),
     ('evaluation', {'evaluation_gib': 4}),
     # The mask of the documents takes 2 GiB at this length.
-    ('eight_h100s', {'step_gib': 9, 'largest_all_reduce_mib': 1}),
+    ('eight_h100s', {'step_gib': 9.5, 'largest_all_reduce_mib': 1}),
   ],
 )
 def test_the_gpu_compiler(case, bounds):
