@@ -66,7 +66,7 @@ class Opening:
     with contextlib.suppress(Exception):  # Training reports the cause.
       work = Work(run, self._work.task, scheduled)
       return verification.compare(
-        work, workdir, step, whole=whole, omitted=omitted
+        work, workdir, step, whole=whole, finds_all=True, omitted=omitted
       )
     return verification.Verdict()
 

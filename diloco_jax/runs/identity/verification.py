@@ -186,7 +186,7 @@ class _Comparison:
         if found is None or found.key != key:
           self.verdict.changed.append(work_lib.DATA)
 
-  def data(self, read: list[Stream], *, whole: bool) -> None:
+  def data(self, read: list[Stream], *, whole: bool, finds_all: bool) -> None:
     verdict = self.verdict
     if self._stored.data_version is not None:
       if self._stored.data_version != self._version:
@@ -194,9 +194,9 @@ class _Comparison:
       return
     verdict.data_version = self._version
     compared = (x for x in read if whole or not x.position.samples.begin)
-    reads_all = whole and not verdict.changed
+    reads_all = whole and (finds_all or not verdict.changed)
     differs = any(self._stream_differs(x, whole=reads_all) for x in compared)
-    if differs and self._version is None and not verdict.changed:
+    if differs and self._version is None and (finds_all or not verdict.changed):
       self._keys(read)
 
   def loss(self, island: int, then: str) -> None:
@@ -249,6 +249,7 @@ def compare(
   step: float = math.inf,
   *,
   whole: bool = True,
+  finds_all: bool = False,
   omitted: tuple[str, ...] = (),
   confirmed: set[object] | None = None,
 ) -> Verdict:
@@ -259,6 +260,7 @@ def compare(
     workdir: The run directory.
     step: The global step of the stored model.
     whole: Whether all batches are read again, and not only the first of each shard.
+    finds_all: Whether the data is read even after another change was found.
     omitted: Parts that are not compared.
     confirmed: What the other runs of this call have read. It is extended.
   """
@@ -287,7 +289,7 @@ def compare(
       work.loss(0)
       cause = 'was not recorded'
     verdict.unknown.append(f'{work_lib.LOSS} {cause}')
-  comparison.data(read, whole=whole)
+  comparison.data(read, whole=whole, finds_all=finds_all)
   verdict.unknown += _gaps(work, workdir, stored)
   verdict.unknown = [x for x in verdict.unknown if x not in stage.waived]
   return verdict if work_lib.is_users(work) else Verdict(verdict.changed)

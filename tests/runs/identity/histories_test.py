@@ -107,6 +107,13 @@ def happen(history, event, dice):
     getattr(history, name)()
 
 
+def test_an_extension_may_change_both_the_loss_and_the_data(tmp_path):
+  history = History(tmp_path, 'one_program')
+  history.work = 0.5, 0.5
+  history.extend()
+  history.check()
+
+
 @pytest.mark.parametrize(
   'seed',
   [0, *(pytest.param(k, marks=pytest.mark.extended) for k in range(1, 8))],
