@@ -39,15 +39,20 @@ def expected_seconds(faults, interval):
   return tick / 100
 
 
+TWO_CRASHES_IN_A_ROW = 130012  # The second comes before the first step.
+
+
 @pytest.mark.parametrize(
   'seed',
   [
+    TWO_CRASHES_IN_A_ROW,
     0,
     1,
     2,
     *(
       pytest.param(k, marks=pytest.mark.extended)
       for k in releases.seeds('crashes', 10)
+      if k != TWO_CRASHES_IN_A_ROW
     ),
   ],
 )

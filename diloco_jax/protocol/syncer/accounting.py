@@ -96,8 +96,13 @@ def books(island: s.Island) -> dict[str, int]:
 
 def note_totals(turn: Turn, islands: Sequence[s.Island]) -> None:
   """Logs final totals. Work that a successor has restored counts as its own."""
-  heirs = (*turn.state.past, *turn.islands.values())
-  carried = {(x.id, x.incarnation - 1): x.totals.carried for x in heirs}
+  everyone = (*turn.state.past, *turn.islands.values())
+  carried: dict[tuple[int, int], int] = {}
+  by_successor: dict[int, int] = {}
+  for x in sorted(everyone, key=lambda x: x.incarnation, reverse=True):
+    carried.setdefault((x.id, x.incarnation), by_successor.get(x.id, 0))
+    if x.totals.trained or x.totals.merged:  # Otherwise it never reported.
+      by_successor[x.id] = x.totals.carried
   for x in islands:
     _note_total(turn, x, carried.get((x.id, x.incarnation), 0))
 
