@@ -47,16 +47,19 @@ def call(
   bound = getattr(function, 'keywords', ())  # By `functools.partial`.
   offers = {name: x for name, x in offers.items() if name not in bound}
   errors = []
-  while True:
-    try:
-      return function(*args, **offers)
-    except TypeError as error:
-      errors.append(error)
-    refused = _REFUSAL.search(str(errors[-1]))
-    if refused is None or refused[1] not in offers:
-      # The deepest error is the function's own, if one was taken for a refusal.
-      raise max(reversed(errors), key=_depth)
-    del offers[refused[1]]
+  try:
+    while True:
+      try:
+        return function(*args, **offers)
+      except TypeError as error:
+        errors.append(error)
+      refused = _REFUSAL.search(str(errors[-1]))
+      if refused is None or refused[1] not in offers:
+        # The deepest error is the function's own, if one was taken for a refusal.
+        raise max(reversed(errors), key=_depth)
+      del offers[refused[1]]
+  finally:
+    errors.clear()  # Their tracebacks would keep the callers' arrays alive.
 
 
 def _depth(error: Exception) -> int:

@@ -519,6 +519,7 @@ class Island:
       self._driver.close()
       self._inner.close()
       self._endpoint.close()
+      self._fragments.clear()
       if self.finished_step > self._log.logged_step:
         self._log_step()  # They finished after `step`.
       self._log.close()
