@@ -10,8 +10,8 @@ import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.errors import UserError
-from diloco_jax.island.exchange.owner import Exchange
 from diloco_jax.runs.memory import device_memory
+from diloco_jax.runtimes.virtual import exchange
 from tests.training import optimizer_state_test as line
 
 pytestmark = pytest.mark.integration
@@ -166,15 +166,15 @@ def test_the_memory_of_the_devices_is_checked(monkeypatch):
 
 
 def test_contributions_are_not_kept(monkeypatch):
-  buffers, alive, encode = [], [], Exchange.delta
+  buffers, alive, encode = [], [], exchange.Resident.delta
 
   def delta(self, capture):
     payload, healthy = encode(self, capture)
-    buffers.append(weakref.ref(payload))
+    buffers.append(weakref.ref(payload.encoded.arrays[0]))
     alive.append(sum(x() is not None for x in buffers))
     return payload, healthy
 
-  monkeypatch.setattr(Exchange, 'delta', delta)
+  monkeypatch.setattr(exchange.Resident, 'delta', delta)
   train(steps=480)
   assert len(alive) > 100 and max(alive) <= 4
 
