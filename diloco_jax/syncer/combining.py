@@ -141,6 +141,9 @@ class Combiner:
     """Returns the values of one contribution."""
     return delta
 
+  def norm(self, tensors: Mapping[str, PyTree]) -> float:
+    return agreement.norm(tensors)
+
   def stacked(
     self, fragment: int, deltas: Mapping[int, PyTree], rows: int
   ) -> PyTree:

@@ -33,6 +33,17 @@ _STACK_BYTES = 2 << 30
 _decode = jax.jit(A.decode)
 
 
+def _root(squares: float) -> float | None:
+  """Returns a norm, or None if float32 could not hold its square."""
+  is_exact = pseudogradient.SQUARES_MIN < squares < math.inf
+  return math.sqrt(squares) if is_exact else None
+
+
+@jax.jit
+def _square_sum(tensors: Tensors) -> jax.Array:
+  return sum((jnp.sum(x * x) for x in tensors.values()), jnp.float32(0))
+
+
 @dataclasses.dataclass(eq=False)
 class Contribution:
   """A pseudo-gradient on devices, each of which has all of it.
@@ -59,9 +70,7 @@ class Contribution:
   @functools.cached_property
   def norm(self) -> float:
     """It is finite exactly if every decoded value is."""
-    if pseudogradient.SQUARES_MIN < self._numbers[0] < math.inf:
-      return math.sqrt(self._numbers[0])
-    return agreement.norm(_decode(self.encoded))
+    return _root(self._numbers[0]) or agreement.norm(_decode(self.encoded))
 
 
 @functools.partial(jax.jit, static_argnums=1)
@@ -285,6 +294,9 @@ class OnDevice(combining.Combiner):
 
   def tensors(self, fragment: int, delta: Contribution) -> Tensors:
     return self._named(fragment, _decode(*self._gathered([delta])))
+
+  def norm(self, tensors: Mapping[str, PyTree]) -> float:
+    return _root(float(_square_sum(tensors))) or super().norm(tensors)
 
   def stacked(
     self, fragment: int, deltas: Mapping[int, Contribution], rows: int

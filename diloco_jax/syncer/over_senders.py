@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.algorithm import agreement
 from diloco_jax.algorithm import outer
 from diloco_jax.algorithm import uploads as uploads_lib
 from diloco_jax.algorithm.uploads import Tensors
@@ -63,14 +62,14 @@ class OverSenders:
     )
     return own.unpacked({k: np.asarray(x) for k, x in found.items()})
 
-  def common_norm(self, fragment: int, delta: Mapping[str, PyTree]) -> float:
-    """Returns the norm of what all islands upload, which the guards may compare."""
+  def common(self, fragment: int, delta: Mapping[str, PyTree]) -> Tensors:
+    """Returns what all islands upload, whose norms the guards may compare."""
     masks = self._uploads.masks[fragment]
     common = {k: x for k, x in delta.items() if k not in masks}
     for name, mask in masks.items():
       if mask.all(0).any():
         common[name] = delta[name][np.flatnonzero(mask.all(0))]
-    return agreement.norm(common) if common else 0.0
+    return common
 
   def masks(
     self, fragment: int, islands: Sequence[int], weights: Sequence[float]

@@ -194,6 +194,18 @@ def test_own_codecs_may_call_python_and_never_broadcast_nan():
     trial.run(config, download=FailsLater())
 
 
+class WithExperts(trial.Task):
+  """Its experts only shrink."""
+
+  def init(self, key):
+    params, state = super().init(key)
+    return params | {'experts': {'gate': jnp.ones((6, 8, 8))}}, state
+
+  def loss(self, params, *arguments, **options):
+    loss, rest = super().loss(params, *arguments, **options)
+    return loss + (params['experts']['gate'] ** 2).mean(), rest
+
+
 def largest_read(method):
   """Returns the size of the largest array that NumPy reads in the middle of a run."""
   sizes, steps = [0], mock.Mock()
@@ -212,12 +224,14 @@ def largest_read(method):
 
   config = trial.config(method=method, steps=128)
   config.metrics.eval_every_steps = 128
+  if method == 'spes':
+    config.task = f'{__name__}:WithExperts'
   with (
     mock.patch.object(TrainStep, '__call__', step),
     mock.patch.object(np, 'asarray', watching(np.asarray)),
     mock.patch.object(np, 'array', watching(np.array)),
   ):
-    trial.run(config)
+    diloco_jax.run(diloco_jax.make_task, config, 'virtual')
   assert steps.call_count >= 100
   return max(sizes)
 
