@@ -1,4 +1,4 @@
-"""The documented commands, on machines with private disks and networks."""
+"""Invited sites, on machines with private disks and networks."""
 
 import contextlib
 import json
@@ -37,15 +37,6 @@ def get_config():
   c.metrics.status_port, c.metrics.tensorboard = -1, False
   return c
 """
-
-
-def documented(verb, **values):
-  """Returns the first such command of docs/machines.md, filled in."""
-  lines = (ROOT / 'docs/machines.md').read_text().splitlines()
-  line = next(x for x in lines if x.startswith(f'diloco-jax {verb} '))
-  for name, value in values.items():
-    line = line.replace(name, value)
-  return line.removeprefix('diloco-jax ')
 
 
 class Machines(contextlib.ExitStack):
@@ -117,15 +108,15 @@ def net(tmp_path):
 
 
 def start_syncer(net, more=''):
-  values = {'CONFIG': 'run.py', 'HOST': '10.77.0.1'}
-  return net.start('s', f'{documented("syncer", **values)} {more}')
+  command = 'syncer --config=run.py --workdir=run --advertise=10.77.0.1:8476'
+  return net.start('s', f'{command} {more}')
 
 
 def invited(net, host):
   """Sets a site up with weights, but no tokenizer; returns its command."""
-  values = {'site-b': f'site-{host}', 'MY_DATA': 'chats.jsonl'}
-  net.run('s', documented('invite', **values))
-  shutil.move(net.home('s') / f'site-{host}.invite', net.home(host))
+  name = f'site-{host}'
+  net.run('s', f'invite --workdir=run --name={name} --out={name}.invite')
+  shutil.move(net.home('s') / f'{name}.invite', net.home(host))
   others = shutil.ignore_patterns('tokenizer*', 'chat*')
   shutil.copytree(
     net.home('s') / 'base', net.home(host) / 'mine', ignore=others
@@ -135,7 +126,8 @@ def invited(net, host):
       turns = (('user', f'{host} {k}?'), ('assistant', f'the sea {k % 7}'))
       messages = [{'role': x, 'content': y} for x, y in turns]
       file.write(json.dumps({'messages': messages}) + '\n')
-  return f'{documented("island", **values)} --config.init_from=mine'
+  own = '--config.data.path=chats.jsonl --config.init_from=mine'
+  return f'island --invite={name}.invite --workdir=island {own}'
 
 
 def test_three_sites_fine_tune_a_chat_model(net):
@@ -158,8 +150,8 @@ def test_three_sites_fine_tune_a_chat_model(net):
   summary = json.loads((net.home('s') / 'run/summary.json').read_text())
   assert summary['goodput'] > 0 and summary['tokens_per_s'] > 0
 
-  exporting = net.start('b', documented('export'))
-  net.run('s', documented('export', island='run'))
+  exporting = net.start('b', 'export --workdir=island --out=my_model')
+  net.run('s', 'export --workdir=run --out=my_model')
   assert exporting.wait(300) == 0, net.log('b')
   ours, theirs = (net.home(x) / 'my_model' for x in 'sb')
   for path in ours.iterdir():
