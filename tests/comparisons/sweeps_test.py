@@ -300,7 +300,7 @@ arms = {
   'outer': {'outer.rule': '__main__:my_outer'},
   'inner': {'inner.optimizer': '__main__:my_inner'},
   'upload': {'sync.upload': '__main__:Codec'},
-  'rule': {'sync.island_rule': '__main__:my_rule'},
+  'rule': {'sync.island_rule': '__main__:my_rule', 'sync.adopt': 'rebase'},
   'host': {'sync.merge': '__main__:my_host'},
 }
 config = regression.config_of({'islands': 2, 'steps': 8, 'sync.period': 2})

@@ -108,12 +108,11 @@ def test_an_island_and_the_syncer_are_killed(tmp_path):
 def test_plan_and_sweep_know_the_method(runtime, tmp_path):
   settings = METHOD | {'launch.runtime': runtime}
   with_rule, without = (
-    json.loads(command('plan', tmp_path, x, '--json'))['chip']
+    json.loads(command('plan', tmp_path, x, '--json'))
     for x in (settings, {'launch.runtime': runtime})
   )
-  assert (
-    sum(with_rule.values()) >= sum(without.values()) + without['parameters']
-  )
+  added = sum(with_rule['chip'].values()) - sum(without['chip'].values())
+  assert added >= 4 * without['parameters']
   command(
     'sweep',
     tmp_path,
