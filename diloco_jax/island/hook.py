@@ -544,7 +544,7 @@ class Island:
     """Adoption donates the parameters, and the caller may still use its own."""
     return jax.tree.map(jnp.copy, self.params)
 
-  # What a loop may call at any time.
+  # What a loop may call between its steps.
 
   def declare(self, state: str) -> None:
     """Say what this island is busy with other than steps: 'compiling', ..."""
@@ -555,7 +555,7 @@ class Island:
     self._unfinished.reset_clock()
 
   def global_model(self) -> tuple[int, PyTree]:
-    """Returns the global step and parameters that were last received."""
+    """Returns the global step and parameters last received, until `close`."""
     return self._loop.state.global_step, self._fragments.assembled(self.params)
 
   @property

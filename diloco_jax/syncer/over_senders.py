@@ -81,6 +81,17 @@ class OverSenders:
       for name, mask in self._uploads.masks[fragment].items()
     }
 
+  def _padded_count(self, contributions: int) -> int:
+    """Returns the next power of two, or the number of islands if that suffices."""
+    counts = (1, self._uploads.islands)
+    return min(combining.bucket(contributions, x) for x in counts)
+
+  def warm_up(self, fragment: int, delta: Tensors) -> None:
+    """Compiles `combined` for up to one contribution of each island."""
+    counts = range(1, self._uploads.islands + 1)
+    for count in {*map(self._padded_count, counts)}:
+      self.combined(fragment, [delta] * count, [1.0] * count, [0] * count)
+
   def combined(
     self,
     fragment: int,
@@ -89,7 +100,7 @@ class OverSenders:
     islands: Sequence[int],
   ) -> Tensors:
     """Applies a built-in rule, or for the isotropic one its mean."""
-    missing = combining.bucket(len(deltas), self._uploads.islands) - len(deltas)
+    missing = self._padded_count(len(deltas)) - len(deltas)
     deltas = [*deltas, *[deltas[0]] * missing]
     weights = [*weights, *[0.0] * missing]
     masks = self.masks(fragment, [*islands, *[0] * missing], weights)
