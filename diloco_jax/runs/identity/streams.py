@@ -69,6 +69,7 @@ class Streams:
     self._training = 0  # The islands that have begun and not ended.
     self._is_due = False  # The last attempt to save has failed.
     self._lock = threading.RLock()
+    self.refusal: first_batches.EqualBatchesError | None = None
     self._comparison: first_batches.Comparison | None = None
     if not stored.began_earlier:
       self._comparison = first_batches.Comparison()
@@ -101,7 +102,11 @@ class Streams:
     samples = stream.position.samples
     if self._comparison is not None and not samples.begin:
       shard = samples.lane, samples.lanes, stream.key
-      self._comparison.add(stream.island, shard, stream.first)
+      try:
+        self._comparison.add(stream.island, shard, stream.first)
+      except first_batches.EqualBatchesError as error:
+        self.refusal = error
+        raise
 
   def update(self, name: object, stream: Stream) -> None:
     self._streams[name] = stream
@@ -144,6 +149,8 @@ class _Watcher:
     self._checks_size = has_own_size and extensions.is_path(run.task)
 
   def see(self, batch: PyTree) -> None:
+    if self._streams.refusal:  # The other islands must not complete the run.
+      raise self._streams.refusal
     if self._checks_size:
       self._checks_size = False
       try:
