@@ -70,7 +70,8 @@ def test_a_config_for_tpus_is_scaled_to_the_gpus(capsys):
   assert found['attention'] == 'cudnn'
   assert found['chip_limit'] == int(0.9 * 84_942_979_072)
   assert (
-    '--config.mesh.fsdp=4 --config.data.batch=32' in capsys.readouterr().err
+    '--config.mesh.fsdp=4 --config.inner.accumulate=16'
+    in capsys.readouterr().err
   )
   # No second copy of the state is on a GPU.
   assert (

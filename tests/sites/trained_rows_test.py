@@ -91,11 +91,9 @@ def _check_rows(result, sets, rows, epochs, kills, resumes):
         most_missing = 0
       assert np.maximum(0, math.floor(asked) - counts).sum() <= most_missing
       assert np.maximum(0, counts - math.ceil(asked)).sum() <= most_extra
-      assert (
-        -most_missing
-        <= round(counts.sum() - asked * rows[number])
-        <= most_extra
-      )
+      total = round(asked * rows[number], 6)  # It may end in a part of a row.
+      assert counts.sum() >= math.floor(total) - most_missing
+      assert counts.sum() <= math.ceil(total) + most_extra
     if not kills[number]:
       np.testing.assert_array_equal(merged, [trained, trained])
 

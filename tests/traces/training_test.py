@@ -204,6 +204,11 @@ def _scenario(seed, mode, folder):
     x = swarm.resized(x, stop='steps', shares_budget=True)
   path = generated.write(folder, generated.events(seed))
   pool = trace.load(path, 120 / (own.steps * x.compute.step_s), own.lanes)
+  if (
+    x.compute.norm_jump_at
+  ):  # An island without losses cannot confirm the jump.
+    places = 1 + max(stay.island for stay in pool)
+    x = swarm.with_compute(x, loss_slopes=x.compute.loss_slopes[:1] * places)
   limits = dataclasses.replace(own.limits, start_timeout_s=0.001)
   return dataclasses.replace(
     swarm.resized(x, limits=limits), faults=(), pool=pool
