@@ -302,9 +302,12 @@ def _estimated(
       continue
     for k, x in _of_batch(state, new, momenta).items():
       means[k].add(x)
-    # Every batch moves the usual values, so an outlier cannot round others away.
+    # Every batch moves usual values, so an outlier cannot round others away.
     if number < FEW_BATCHES:
       state = _mixed(new, state, momenta)
+    # A momentum that grows with a counter draws each value towards these.
+    if number >= _ENDS:
+      state = _replaced(state, {k: x.result() for k, x in means.items()})
   return _replaced(state, {k: x.result() for k, x in means.items()})
 
 

@@ -69,6 +69,9 @@ def _estimate(momentum, batches, trained=1.0):
 )
 def test_the_momentum_may_depend_on_a_counter(momentum):
   assert _estimate(momentum, [5.0] * 50) == pytest.approx(5, rel=0.02)
+  # The first batches must not count for much more than the others.
+  batches = [4.0] * 7 + [5.0] * 400
+  assert _estimate(momentum, batches) == pytest.approx(5, rel=0.02)
 
 
 @pytest.mark.parametrize('is_corrected', [False, True])
