@@ -32,6 +32,7 @@ import numpy.typing as npt
 
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
+from diloco_jax.training import local_shards
 from diloco_jax.training import validation
 
 _SHIFTS = (1024.0, 4096.0)  # Large, so that rounding hardly affects the slope.
@@ -69,11 +70,9 @@ def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
 
 def _replaced(state: PyTree, values: dict[int, PyTree]) -> PyTree:
   flat, structure = jax.tree.flatten(state)
-  placed = jax.device_put(
-    {k: np.asarray(x, flat[k].dtype) for k, x in values.items()},
-    {k: flat[k].sharding for k in values},
-  )
-  flat = [placed.get(k, x) for k, x in enumerate(flat)]
+  for k, x in values.items():
+    # Across processes, `jax.device_put` would compare the values of all of them.
+    flat[k] = local_shards.place(np.asarray(x, flat[k].dtype), flat[k].sharding)
   return jax.tree.unflatten(structure, flat)
 
 
