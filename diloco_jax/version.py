@@ -2,5 +2,5 @@
 
 import pathlib
 
-__version__ = '0.12.0.dev0'
+__version__ = '0.12.0'
 SOURCE = pathlib.Path(__file__).parents[1]  # The folder that has the package.
