@@ -97,7 +97,9 @@ def nothing_left(ignored_threads: str = '') -> Iterator[None]:
   now = _settings()
   changed = {k: (x, now[k]) for k, x in settings.items() if now[k] != x}
   deadline = time.monotonic() + _GRACE_S
-  while _resources(ignored_threads) - resources and time.monotonic() < deadline:
+  # One clean reading decides, because a partner can start threads after it.
+  while left := sorted(map(str, _resources(ignored_threads) - resources)):
+    if time.monotonic() > deadline:
+      break
     time.sleep(0.02)
-  left = sorted(map(str, _resources(ignored_threads) - resources))
   assert not (left or changed), f'left behind: {left}; changed: {changed}'
