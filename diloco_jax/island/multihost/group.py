@@ -149,6 +149,12 @@ class Peers:
         send(link.arrays, {'do': what, 'number': number, **how})
       return [receive(link.arrays) for link in self._links]
 
+  def close(self) -> None:
+    """Ends the links after `STOP`, when no thread needs their arrays."""
+    for link in self._links:
+      link.orders.close()
+      link.arrays.close()
+
 
 ALONE = Peers([], lambda _: None)
 
@@ -269,6 +275,10 @@ class Kept:
     with self._changed:
       self._changed.wait_for(lambda: number in self._items)
       return self._items.pop(number)
+
+  def clear(self) -> None:
+    with self._changed:
+      self._items.clear()
 
 
 Place = Callable[[int, Host], Mapping[str, Any]]

@@ -148,16 +148,21 @@ class LoopIsland(Island):
     self._peers.order(STATUS, **{x: getattr(self, x) for x in _SHARED})
 
   def _release_peers(self) -> None:
-    if self._peers.is_alone or self._has_stopped_peers:
+    if self._peers.is_alone:
       return
-    self._share_status()
-    if self.should_stop:
-      self._has_stopped_peers = True
-      self._peers.order(group.STOP, reason=self.stop_reason)
-    else:
-      self._peers.order(group.GO_ON, samples=None)
+    if not self._has_stopped_peers:
+      self._share_status()
+      if self.should_stop:
+        self._has_stopped_peers = True
+        self._peers.order(group.STOP, reason=self.stop_reason)
+      else:
+        self._peers.order(group.GO_ON, samples=None)
+    if self._is_closed:
+      self._peers.close()
 
   def _send_state(self) -> None:
+    if self._has_stopped_peers:  # They would not answer.
+      return
     self._state_sent_at = time.monotonic()
     leaves = jax.tree.leaves(self._arguments.state)
     is_lost = any(isinstance(x, jax.Array) and x.is_deleted() for x in leaves)
@@ -279,6 +284,22 @@ class LoopFollower(Follower):
     if not self.should_stop:
       with jax.set_mesh(None):
         self._obey()
+
+  def _serve(self) -> None:
+    with self._link.arrays:
+      super()._serve()
+    self._free_arrays()
+
+  def _obey(self) -> None:
+    super()._obey()
+    if self.should_stop:
+      self._link.orders.close()
+      self._free_arrays()
+
+  def _free_arrays(self) -> None:
+    """Drops the anchors once neither an order nor a request can need them."""
+    if self._link.orders.closed and self._link.arrays.closed:
+      self._kept.clear()
 
   def _copyable(self, params: bool) -> PyTree:
     if params:

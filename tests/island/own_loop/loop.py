@@ -130,17 +130,22 @@ def train(kind, folder, index, pause_s=0.0):
   assert island.stop_reason in ('finished', 'stopped'), island.stop_reason
 
 
-if __name__ == '__main__':
+def initialize(port=None, rank=None):
+  """Gives the process two devices and, with a port, a partner."""
   jax.config.update('jax_num_cpu_devices', 2)
-  if sys.argv[4:]:
-    where = f'127.0.0.1:{sys.argv[4]}'
+  if port:
+    where = f'127.0.0.1:{port}'
     jax.distributed.initialize(
       where,
       2,
-      int(sys.argv[5]),
+      int(rank),
       cluster_detection_method='deactivate',
       coordinator_bind_address=where,
     )
+
+
+if __name__ == '__main__':
+  initialize(*sys.argv[4:])
   train(
     sys.argv[1],
     pathlib.Path(sys.argv[2]),

@@ -1,0 +1,67 @@
+"""Every process of a closed island keeps only the loop's own arrays."""
+
+import pathlib
+import sys
+import threading
+
+import jax
+import numpy as np
+import portpicker
+import pytest
+
+from tests.island.own_loop import loop
+
+_SIZE = 1 << 14
+
+
+def _train(folder, ending):
+  rows = jax.NamedSharding(jax.make_mesh((4,), ('d',)), jax.P('d'))
+  zeros = np.zeros(_SIZE, 'f')
+  island = loop.connect(
+    folder, jax.make_array_from_callback(zeros.shape, rows, zeros.__getitem__)
+  )
+
+  def step():
+    params = island.params + 1
+    island.step(params, tokens=4, state={'sum': params.sum()})
+
+  last_step = 5 if ending == 'early' else 100
+  while not island.should_stop and island.global_step < last_step:
+    step()
+    if ending == 'reports' and not island.should_stop:
+      island.report(loss=1.0)
+  if ending == 'reports':  # The island stays, although its peers have stopped.
+    step()
+    island.report(loss=0.5)
+  island.close()
+  island.close()
+  for thread in threading.enumerate():
+    if thread.name == 'peer':
+      thread.join(30)
+      assert not thread.is_alive()
+  buffers = {
+    shard.data.unsafe_buffer_pointer()
+    for x in jax.live_arrays()
+    if x.size == _SIZE
+    for shard in x.addressable_shards
+  }
+  assert len(buffers) == jax.local_device_count(), len(buffers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('ending', ['reports', 'finished', 'early'])
+def test_each_process_holds_only_its_parameters(
+  ending, start, syncer, tmp_path
+):
+  syncer({'preset': 'diloco', 'islands': 1, 'steps': 16, 'sync.period': 4})
+  port = portpicker.pick_unused_port()
+  processes = [
+    start('-m', 'tests.island.own_loop.closing_test', tmp_path, ending, port, k)
+    for k in range(2)
+  ]
+  assert [x.wait(120) for x in processes] == [0, 0]
+
+
+if __name__ == '__main__':
+  loop.initialize(*sys.argv[3:])
+  _train(pathlib.Path(sys.argv[1]), sys.argv[2])
