@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 
+from diloco_jax.errors import UserError
 from diloco_jax.island import checkpoints
 from diloco_jax.island.exchange.boundary import Boundary
 from diloco_jax.island.inflight import Mark
@@ -59,6 +60,7 @@ class Follower:
     self._boundary = boundary
     self._link = link
     self._kept = group.Kept()
+    self._orders_ended = threading.Event()
     self._unfinished = Unfinished(ahead_max())
     self._step = self._tokens = 0
     self._on_lost = on_lost
@@ -77,6 +79,10 @@ class Follower:
     finally:
       if not self.should_stop:
         self._on_lost(0)
+    self._link.arrays.close()
+    self._orders_ended.wait()  # The last ones may still need the anchors.
+    self._link.orders.close()
+    self._kept.clear()
 
   @property
   def index(self) -> int:
@@ -127,6 +133,15 @@ class Follower:
 
   def _obey(self) -> None:
     """Carry out orders up to the one that ends this boundary."""
+    try:
+      self._carry_out_orders()
+    except (EOFError, OSError, UserError):  # Process 0 has ended or failed.
+      self._orders_ended.set()
+      raise
+    if self.should_stop:
+      self._orders_ended.set()
+
+  def _carry_out_orders(self) -> None:
     while True:
       order = group.receive(self._link.orders)
       number = order['number']

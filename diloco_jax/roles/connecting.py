@@ -185,6 +185,7 @@ def _join_loop(
 def _undoing(peers: group.Peers) -> Iterator[contextlib.ExitStack]:
   """After an error, makes the other processes fail too, and runs the callbacks."""
   undoing = contextlib.ExitStack()
+  undoing.callback(peers.close)
   try:
     yield undoing
   except BaseException as error:

@@ -11,9 +11,12 @@ ever holds a whole fragment.
 """
 
 from collections.abc import Callable, Iterable, Mapping
+import contextlib
 import itertools
 import json
 from multiprocessing import connection
+import os
+import socket
 import threading
 from typing import Any, NamedTuple
 
@@ -73,10 +76,12 @@ class Peers:
     self._lock = threading.Lock()
     self._is_over = False
     self._on_lost = on_lost
-    for link in links:
-      threading.Thread(
-        target=self._watch, args=(link,), name='peer', daemon=True
-      ).start()
+    self._watchers = [
+      threading.Thread(target=self._watch, args=(x,), name='peer', daemon=True)
+      for x in links
+    ]
+    for watcher in self._watchers:
+      watcher.start()
 
   def _watch(self, link: Link) -> None:
     """Nothing ever comes on this way back, but its end."""
@@ -150,10 +155,20 @@ class Peers:
       return [receive(link.arrays) for link in self._links]
 
   def close(self) -> None:
-    """Ends the links after `STOP`, when no thread needs their arrays."""
-    for link in self._links:
-      link.orders.close()
-      link.arrays.close()
+    """Ends the links after the last order, when no thread needs arrays."""
+    self._is_over = True
+    ends = [x for link in self._links for x in (link.orders, link.arrays)]
+    for end in ends:
+      # Closing alone would not end a socket that a forked child has inherited.
+      with (
+        contextlib.suppress(OSError),
+        socket.socket(fileno=os.dup(end.fileno())) as copy,
+      ):
+        copy.shutdown(socket.SHUT_RDWR)
+    for watcher in self._watchers:
+      watcher.join()
+    for end in ends:
+      end.close()
 
 
 ALONE = Peers([], lambda _: None)

@@ -220,7 +220,7 @@ class LoopIsland(Island):
     self._idle_since, self._is_closed = None, True
     with jax.set_mesh(None):
       super().close()
-    if self._training:
+    if self._training or self._has_stopped_peers:
       self._release_peers()
 
 
@@ -284,22 +284,6 @@ class LoopFollower(Follower):
     if not self.should_stop:
       with jax.set_mesh(None):
         self._obey()
-
-  def _serve(self) -> None:
-    with self._link.arrays:
-      super()._serve()
-    self._free_arrays()
-
-  def _obey(self) -> None:
-    super()._obey()
-    if self.should_stop:
-      self._link.orders.close()
-      self._free_arrays()
-
-  def _free_arrays(self) -> None:
-    """Drops the anchors once neither an order nor a request can need them."""
-    if self._link.orders.closed and self._link.arrays.closed:
-      self._kept.clear()
 
   def _copyable(self, params: bool) -> PyTree:
     if params:

@@ -1,6 +1,9 @@
 """Every process of a closed island keeps only the loop's own arrays."""
 
+import gc
+import multiprocessing
 import pathlib
+import signal
 import sys
 import threading
 
@@ -9,17 +12,25 @@ import numpy as np
 import portpicker
 import pytest
 
+from diloco_jax.errors import UserError
+from diloco_jax.island.hook import JoinError
 from tests.island.own_loop import loop
 
 _SIZE = 1 << 14
 
 
-def _train(folder, ending):
+def _zeros():
   rows = jax.NamedSharding(jax.make_mesh((4,), ('d',)), jax.P('d'))
   zeros = np.zeros(_SIZE, 'f')
-  island = loop.connect(
-    folder, jax.make_array_from_callback(zeros.shape, rows, zeros.__getitem__)
-  )
+  return jax.make_array_from_callback(zeros.shape, rows, zeros.__getitem__)
+
+
+def _train(folder, ending):
+  island = loop.connect(folder, _zeros())
+  # The worker of a data loader inherits the sockets.
+  fork = multiprocessing.get_context('fork')
+  worker = fork.Process(target=signal.pause)
+  worker.start()
 
   def step():
     params = island.params + 1
@@ -33,8 +44,24 @@ def _train(folder, ending):
   if ending == 'reports':  # The island stays, although its peers have stopped.
     step()
     island.report(loss=0.5)
-  island.close()
-  island.close()
+  try:
+    island.close()
+    island.close()
+    _check_that_only_parameters_remain()
+  finally:
+    worker.kill()
+
+
+def _fail_to_join(folder):
+  """The run waits for a second island, which never comes."""
+  params = _zeros()
+  with pytest.raises((JoinError, UserError), match='within 10 s'):
+    loop.connect(folder, params, timeout_s=10)
+  gc.collect()
+  _check_that_only_parameters_remain()
+
+
+def _check_that_only_parameters_remain():
   for thread in threading.enumerate():
     if thread.name == 'peer':
       thread.join(30)
@@ -49,11 +76,14 @@ def _train(folder, ending):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize('ending', ['reports', 'finished', 'early'])
+@pytest.mark.parametrize('ending', ['reports', 'finished', 'early', 'no_join'])
 def test_each_process_holds_only_its_parameters(
   ending, start, syncer, tmp_path
 ):
-  syncer({'preset': 'diloco', 'islands': 1, 'steps': 16, 'sync.period': 4})
+  islands = 2 if ending == 'no_join' else 1
+  syncer(
+    {'preset': 'diloco', 'islands': islands, 'steps': 16, 'sync.period': 4}
+  )
   port = portpicker.pick_unused_port()
   processes = [
     start('-m', 'tests.island.own_loop.closing_test', tmp_path, ending, port, k)
@@ -64,4 +94,7 @@ def test_each_process_holds_only_its_parameters(
 
 if __name__ == '__main__':
   loop.initialize(*sys.argv[3:])
-  _train(pathlib.Path(sys.argv[1]), sys.argv[2])
+  if sys.argv[2] == 'no_join':
+    _fail_to_join(pathlib.Path(sys.argv[1]))
+  else:
+    _train(pathlib.Path(sys.argv[1]), sys.argv[2])

@@ -30,13 +30,15 @@ def update(params, trace, target):
   return {k: params[k] - RATE * trace[k] for k in params}, trace
 
 
-def connect(folder, params, **more):
+def connect(folder, params, timeout_s=300, **more):
   while not (folder / 'syncer.address').exists():
     time.sleep(0.05)
   paths = [folder, *sorted(folder.glob('shards/[0-9]'))]
   address = ','.join((x / 'syncer.address').read_text() for x in paths)
   token = (folder / 'token').read_text()
-  return diloco_jax.connect(address, params, token=token, timeout_s=300, **more)
+  return diloco_jax.connect(
+    address, params, token=token, timeout_s=timeout_s, **more
+  )
 
 
 def placed(kind, target):
