@@ -15,8 +15,6 @@ from diloco_jax.pytrees import PyTree
 
 # Folding in a small number would give one of the keys that `jax.random.split` returns.
 _ISLANDS, _STEPS = 1 << 30, 1 << 31
-# Axes of these lengths show which values differ between islands, and between steps.
-_BY_ISLAND, _BY_STEP = 1009, 1013
 SHARED_NOISE = 'random numbers from a key that all islands share, so its noise does not average out'
 OWN_NOISE = 'keep a jax.random.key in its state, or fold `island` into its key'
 
@@ -43,11 +41,11 @@ def has_collectives(
   return False
 
 
-def _draws(jaxpr: core.Jaxpr) -> Iterator[tuple[int, ...]]:
-  """Yields the shape of the keys of each random draw."""
+def _draws(jaxpr: core.Jaxpr) -> Iterator[int]:
+  """Yields the number of keys of each random draw."""
   for equation in jaxpr.eqns:
     if equation.primitive.name == 'random_bits':
-      yield getattr(equation.invars[0].aval, 'shape', ())
+      yield getattr(equation.invars[0].aval, 'size', 1)
   for inner in core.subjaxprs(jaxpr):
     yield from _draws(inner)
 
@@ -59,6 +57,8 @@ def draws_shared_noise(
 
   Under `jax.vmap`, a key has a mapped axis exactly if it depends on a mapped value. A
   constant key, as for the start of a power iteration, has neither axis and is no noise.
+  So twice the steps and three times the islands double only the keys of shared noise.
+  The axes are short, because `jax.vmap` repeats a debug callback for each element.
   """
 
   def in_a_step(state: PyTree, counts: PyTree, inputs: PyTree) -> PyTree:
@@ -73,18 +73,21 @@ def draws_shared_noise(
       lambda x: jax.ShapeDtypeStruct((length, *x.shape), x.dtype), tree
     )
 
-  try:
+  def keys(steps: int, mapped_islands: int) -> list[int]:
     traced = jax.make_jaxpr(jax.vmap(in_a_step, (0, 0, None)))(
-      stacked(_BY_STEP, jax.eval_shape(tx.init, params)),
-      stacked(_BY_STEP, keywords.of_a_step()),
-      stacked(_BY_ISLAND, (params, np.float32(0), np.int32(0))),
+      stacked(steps, jax.eval_shape(tx.init, params)),
+      stacked(steps, keywords.of_a_step()),
+      stacked(mapped_islands, (params, np.float32(0), np.int32(0))),
+    )
+    return [x for x in _draws(traced.jaxpr) if x]
+
+  try:
+    few = keys(1, 2)
+    return bool(few) and any(
+      more == 2 * x for x, more in zip(few, keys(2, 6), strict=True)
     )
   except Exception:  # A step reports what is wrong with the user's code.
     return False
-  return any(
-    _BY_STEP in shape and _BY_ISLAND not in shape
-    for shape in _draws(traced.jaxpr)
-  )
 
 
 def folded(state: PyTree, island: ArrayLike = 0, step: int = 0) -> PyTree:

@@ -51,9 +51,21 @@ def from_the_gradient(grads, key, params=None):
   return RAW.update(grads, jax.random.key(jnp.int32(grads['w'].sum())))[0], key
 
 
+def of_many_keys(count):
+  return lambda key: jax.vmap(jax.random.uniform)(
+    jax.random.split(key, count)
+  ).sum()
+
+
+def of_constant_keys(count):
+  return lambda _: of_many_keys(count)(jax.random.key(0))
+
+
 @pytest.mark.parametrize(
   ('tx', 'is_shared'),
   [
+    *((keeping_a_key(of_many_keys(x)), x > 0) for x in (0, 2, 3, 1009)),
+    *((keeping_a_key(of_constant_keys(x)), False) for x in (2, 3, 1013)),
     (NOISY, False),
     (optax.MultiSteps(NOISY, 2).gradient_transformation(), False),
     (keeping_a_key(jax.random.uniform), True),
@@ -77,6 +89,20 @@ def from_the_gradient(grads, key, params=None):
 def test_only_draws_without_the_islands_index_count(tx, is_shared):
   tx, params = keywords.accepting(tx), {'w': jnp.zeros((2, 2))}
   assert island_keys.draws_shared_noise(tx, params, 2) == is_shared
+
+
+def test_the_check_hardly_repeats_an_optimizers_debug_print(monkeypatch):
+  def printing(key):
+    jax.debug.print('{}', key)
+    return jax.random.uniform(key)
+
+  draws, equations = island_keys._draws, []
+  monkeypatch.setattr(
+    island_keys, '_draws', lambda x: equations.extend(x.eqns) or draws(x)
+  )
+  tx = keywords.accepting(keeping_a_key(printing))
+  assert island_keys.draws_shared_noise(tx, jnp.zeros(2), 1000)
+  assert 0 < sum('debug' in x.primitive.name for x in equations) < 20
 
 
 @pytest.mark.parametrize('runtime', ['virtual', 'one_program', 'threads'])
