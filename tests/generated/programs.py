@@ -35,8 +35,8 @@ REGRESSIONS += (517,)
 # The guards rejected healthy updates after a change of scale.
 REGRESSIONS += (3, 13)
 IN_CI = (0, 1, 5, 7, 8, 14, 15, 16, 21, 22, *REGRESSIONS)
-# This one compares its loss over many seeds, so it runs with the extended tests.
-LONG = (369,)
+# These compare their losses over many seeds, so they run with the extended tests.
+LONG = (3, 369)
 EXTENDED = releases.seeds('programs', 200)
 STEPS = 96  # A step takes one second of virtual time.
 SGD = 'tests.generated.tasks:sgd'
