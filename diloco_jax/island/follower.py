@@ -6,7 +6,6 @@ from typing import Any
 
 import jax
 
-from diloco_jax.errors import UserError
 from diloco_jax.island import checkpoints
 from diloco_jax.island.exchange.boundary import Boundary
 from diloco_jax.island.inflight import Mark
@@ -135,7 +134,7 @@ class Follower:
     """Carry out orders up to the one that ends this boundary."""
     try:
       self._carry_out_orders()
-    except (EOFError, OSError, UserError):  # Process 0 has ended or failed.
+    except (EOFError, OSError):  # Process 0 has ended.
       self._orders_ended.set()
       raise
     if self.should_stop:

@@ -150,15 +150,17 @@ class LoopIsland(Island):
   def _release_peers(self) -> None:
     if self._peers.is_alone:
       return
-    if not self._has_stopped_peers:
-      self._share_status()
-      if self.should_stop:
-        self._has_stopped_peers = True
-        self._peers.order(group.STOP, reason=self.stop_reason)
-      else:
-        self._peers.order(group.GO_ON, samples=None)
-    if self._is_closed:
-      self._peers.close()
+    try:
+      if not self._has_stopped_peers:
+        self._has_stopped_peers = self.should_stop
+        self._share_status()
+        if self._has_stopped_peers:
+          self._peers.order(group.STOP, reason=self.stop_reason)
+        else:
+          self._peers.order(group.GO_ON, samples=None)
+    finally:  # If one process has died, the others must not wait for orders.
+      if self._is_closed:
+        self._peers.close()
 
   def _send_state(self) -> None:
     if self._has_stopped_peers:  # They would not answer.
@@ -235,7 +237,11 @@ class LoopFollower(Follower):
 
   def join(self) -> None:
     """Waits until training starts. Raises UserError if process 0 has failed."""
-    super().join()
+    try:
+      super().join()
+    except BaseException:  # The caller gets no island that it could close.
+      self._orders_ended.set()
+      raise
     self.extra = self._arguments.first_extra(
       self.extra, self.given, self.global_step, self.params, self._lacks_moments
     )
