@@ -42,12 +42,12 @@ def has_collectives(
 
 
 def _draws(jaxpr: core.Jaxpr) -> Iterator[int]:
-  """Yields the number of keys of each random draw."""
+  """Yields the number of keys of each random draw, in the program's order."""
   for equation in jaxpr.eqns:
-    if equation.primitive.name == 'random_bits':
+    if equation.primitive.name in ('random_bits', 'random_gamma'):
       yield getattr(equation.invars[0].aval, 'size', 1)
-  for inner in core.subjaxprs(jaxpr):
-    yield from _draws(inner)
+    for inner in core.jaxprs_in_params(equation.params):
+      yield from _draws(inner)
 
 
 def draws_shared_noise(
@@ -55,39 +55,39 @@ def draws_shared_noise(
 ) -> bool:
   """Returns whether `update` draws new random numbers that all islands share.
 
-  Under `jax.vmap`, a key has a mapped axis exactly if it depends on a mapped value. A
-  constant key, as for the start of a power iteration, has neither axis and is no noise.
-  So twice the steps and three times the islands double only the keys of shared noise.
-  The axes are short, because `jax.vmap` repeats a debug callback for each element.
+  Under `jax.vmap`, a key has a mapped axis exactly if it depends on a mapped value. So
+  mapping over steps and islands multiplies the keys of shared noise by the steps alone.
+  A constant key, as for the start of a power iteration, has neither axis and is no noise.
   """
+  # The lengths differ, and are short: `jax.vmap` repeats each debug callback.
+  mapped = max(islands, 2)
+  steps = 3 if mapped == 2 else 2
 
-  def in_a_step(state: PyTree, counts: PyTree, inputs: PyTree) -> PyTree:
-    def on_an_island(own: PyTree, value: PyTree, island: PyTree) -> PyTree:
-      known = counts | {'value': value, 'island': island, 'islands': islands}
-      return tx.update(own, folded(state, island), own, **known)
-
-    return jax.vmap(on_an_island, axis_name=island_axis.NAME)(*inputs)
+  def update(state: PyTree, counts: PyTree, inputs: PyTree) -> PyTree:
+    own, value, island = inputs
+    known = counts | {'value': value, 'island': island, 'islands': islands}
+    return tx.update(own, folded(state, island), own, **known)
 
   def stacked(length: int, tree: PyTree) -> PyTree:
     return jax.tree.map(
       lambda x: jax.ShapeDtypeStruct((length, *x.shape), x.dtype), tree
     )
 
-  def keys(steps: int, mapped_islands: int) -> list[int]:
-    traced = jax.make_jaxpr(jax.vmap(in_a_step, (0, 0, None)))(
-      stacked(steps, jax.eval_shape(tx.init, params)),
-      stacked(steps, keywords.of_a_step()),
-      stacked(mapped_islands, (params, np.float32(0), np.int32(0))),
-    )
-    return [x for x in _draws(traced.jaxpr) if x]
-
+  inputs = params, np.float32(0), np.int32(0)
+  on_islands = jax.vmap(update, (None, None, 0), axis_name=island_axis.NAME)
   try:
-    few = keys(1, 2)
-    return bool(few) and any(
-      more == 2 * x for x, more in zip(few, keys(2, 6), strict=True)
+    of_step = jax.eval_shape(tx.init, params), keywords.of_a_step()
+    single = jax.make_jaxpr(update, axis_env=[(island_axis.NAME, mapped)])
+    keys = list(_draws(single(*of_step, inputs).jaxpr))
+    if not keys:
+      return False
+    traced = jax.make_jaxpr(jax.vmap(on_islands, (0, 0, None)))(
+      *stacked(steps, of_step), stacked(mapped, inputs)
     )
   except Exception:  # A step reports what is wrong with the user's code.
     return False
+  pairs = zip(keys, _draws(traced.jaxpr), strict=False)
+  return any(more == steps * x > 0 for x, more in pairs)
 
 
 def folded(state: PyTree, island: ArrayLike = 0, step: int = 0) -> PyTree:

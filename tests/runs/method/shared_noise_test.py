@@ -91,6 +91,43 @@ def test_only_draws_without_the_islands_index_count(tx, is_shared):
   assert island_keys.draws_shared_noise(tx, params, 2) == is_shared
 
 
+def _of_the_best_three(key):
+  ranks = jax.lax.all_gather(jax.lax.axis_index('island'), 'island')
+  return jax.random.uniform(key) * jax.lax.top_k(ranks, 3)[0].sum()
+
+
+def _after_a_draw_for_each_island(key):
+  own = (of_own_island(key) for _ in range(jax.lax.axis_size('island')))
+  return sum(own) + jax.random.uniform(key)
+
+
+def _of_a_constant_key_for_each_pair(key):
+  return of_constant_keys(jax.lax.axis_size('island') // 2 + 1)(key)
+
+
+def _in_a_branch_before_a_constant_draw(key):
+  is_first = jax.lax.axis_index('island') == 0
+  own = jax.lax.cond(is_first, of_own_island, of_own_island, key)
+  return own + of_constant_keys(2)(key) + of_constant_keys(4)(key)
+
+
+@pytest.mark.parametrize('islands', [3, 4, 12])
+@pytest.mark.parametrize(
+  ('draw', 'is_shared'),
+  [
+    (_of_the_best_three, True),
+    (_after_a_draw_for_each_island, True),
+    (lambda key: jax.random.gamma(key, 1.0), True),
+    (lambda key: jax.random.gamma(jax.random.key(0), 1.0), False),
+    (_of_a_constant_key_for_each_pair, False),
+    (_in_a_branch_before_a_constant_draw, False),
+  ],
+)
+def test_an_optimizer_sees_the_runs_islands(draw, is_shared, islands):
+  tx = keywords.accepting(keeping_a_key(draw))
+  assert island_keys.draws_shared_noise(tx, jnp.zeros(2), islands) == is_shared
+
+
 def test_the_check_hardly_repeats_an_optimizers_debug_print(monkeypatch):
   def printing(key):
     jax.debug.print('{}', key)
@@ -101,7 +138,7 @@ def test_the_check_hardly_repeats_an_optimizers_debug_print(monkeypatch):
     island_keys, '_draws', lambda x: equations.extend(x.eqns) or draws(x)
   )
   tx = keywords.accepting(keeping_a_key(printing))
-  assert island_keys.draws_shared_noise(tx, jnp.zeros(2), 1000)
+  assert island_keys.draws_shared_noise(tx, jnp.zeros(2), 4)
   assert 0 < sum('debug' in x.primitive.name for x in equations) < 20
 
 
