@@ -17,6 +17,7 @@ from diloco_jax.island.hook import JoinError
 from tests.island.own_loop import loop
 
 _SIZE = 1 << 14
+_FAILED_JOINS = 'timed_out', 'interrupted'
 
 
 def _zeros():
@@ -52,11 +53,18 @@ def _train(folder, ending):
     worker.kill()
 
 
-def _fail_to_join(folder):
+def _fail_to_join(folder, ending):
   """The run waits for a second island, which never comes."""
   params = _zeros()
-  with pytest.raises((JoinError, UserError), match='within 10 s'):
-    loop.connect(folder, params, timeout_s=10)
+  if ending == 'interrupted':
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    signal.alarm(15)
+    with pytest.raises((KeyboardInterrupt, UserError)):
+      loop.connect(folder, params)
+    signal.alarm(0)
+  else:
+    with pytest.raises((JoinError, UserError), match='within 10 s'):
+      loop.connect(folder, params, timeout_s=10)
   gc.collect()
   _check_that_only_parameters_remain()
 
@@ -76,11 +84,13 @@ def _check_that_only_parameters_remain():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize('ending', ['reports', 'finished', 'early', 'no_join'])
+@pytest.mark.parametrize(
+  'ending', ['reports', 'finished', 'early', *_FAILED_JOINS]
+)
 def test_each_process_holds_only_its_parameters(
   ending, start, syncer, tmp_path
 ):
-  islands = 2 if ending == 'no_join' else 1
+  islands = 2 if ending in _FAILED_JOINS else 1
   syncer(
     {'preset': 'diloco', 'islands': islands, 'steps': 16, 'sync.period': 4}
   )
@@ -94,7 +104,7 @@ def test_each_process_holds_only_its_parameters(
 
 if __name__ == '__main__':
   loop.initialize(*sys.argv[3:])
-  if sys.argv[2] == 'no_join':
-    _fail_to_join(pathlib.Path(sys.argv[1]))
+  if sys.argv[2] in _FAILED_JOINS:
+    _fail_to_join(pathlib.Path(sys.argv[1]), sys.argv[2])
   else:
     _train(pathlib.Path(sys.argv[1]), sys.argv[2])
