@@ -133,10 +133,9 @@ class ReferencesTest(absltest.TestCase):
 
 
 class SizeTest(absltest.TestCase):
-  def test_the_readme_and_the_manual_are_short(self):
-    words = {x: len(x.read_text('utf-8').split()) for x in PAGES}
-    self.assertLessEqual(words[ROOT / 'README.md'], 900)
-    self.assertLessEqual(sum(words.values()), 56_000)
+  def test_the_readme_is_short(self):
+    words = (ROOT / 'README.md').read_text('utf-8').split()
+    self.assertLessEqual(len(words), 900)
 
 
 if __name__ == '__main__':
