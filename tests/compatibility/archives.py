@@ -29,7 +29,7 @@ ARCHIVE = 'runs.tar.xz'
 # The folder of each release, from the oldest to the newest.
 RELEASES = (
   'v0_1_0', 'f1fb748', 'c79ef4d', 'd643459', '6b95758', '25ae3249', 'fb0ec495',
-  'bf78f2da', '3482ee0d', '4fe3ef9f', '8392a734', 'ed7a9df1',
+  'bf78f2da', '3482ee0d', '4fe3ef9f', '8392a734', 'ed7a9df1', '0e846b4b',
 )  # fmt: skip
 
 

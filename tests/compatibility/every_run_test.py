@@ -83,6 +83,8 @@ SWEEPS = {
   '8392a734/tune': users('tune'),
   'ed7a9df1/sweep': users('sweep'),
   'ed7a9df1/tune': users('tune'),
+  '0e846b4b/sweep': users('sweep'),
+  '0e846b4b/tune': users('tune'),
 }
 
 

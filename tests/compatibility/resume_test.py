@@ -114,6 +114,16 @@ def sites_words(name):
   return commands
 
 
+def shared_tokens_words(name):
+  """Resumes the sites of a release's `stored_commands.py`, with their invitations."""
+  module = importlib.import_module('stored_commands')
+  address = f'127.0.0.1:{portpicker.pick_unused_port()}'
+  os.remove(f'{name}/syncer.address')
+  syncer = [*module.SYNCER, *flags('steps=96'), f'--advertise={address}']
+  sites = ([*module.island(x), f'--syncer={address}'] for x in module.SITES)
+  return [syncer, *sites]
+
+
 def own_loops_words(name):
   """Starts only the syncer, because a user's loop restores its own state."""
   os.remove(f'{name}/syncer.address')
@@ -289,15 +299,31 @@ RESUMES = {
   'ed7a9df1/tune': Resume(
     lambda _: importlib.import_module('stored_task').tune()
   ),
+  '0e846b4b/killed': Resume(lambda x: [stored_words(x)], in_processes=True),
+  '0e846b4b/spes': STORED,
+  '0e846b4b/stand_in': STORED,
+  '0e846b4b/sites': Resume(shared_tokens_words, in_processes=True),
+  '0e846b4b/threads': Resume(stored_call),
+  '0e846b4b/job': Resume(stored_call, participants=2),
+  '0e846b4b/program': Resume(stored_call),
+  '0e846b4b/virtual': users_in_threads({
+    'sync.upload_filter': 'stored_task:own_weights',
+    'checkpoint.code_version': 'first',
+  }),
+  '0e846b4b/stages': users('train', steps=96),
+  '0e846b4b/tune': Resume(
+    lambda _: importlib.import_module('stored_task').tune()
+  ),
 }  # fmt: skip
 # CI resumes these, which cover each old format once. The others are `extended`.
 IN_CI = (
   'v0_1_0/run:threads', 'f1fb748/bucket', 'c79ef4d/unfinished', 'd643459/sites',
   '6b95758/sharded:threads', 'fb0ec495/branch', 'bf78f2da/parallel',
-  '3482ee0d/parallel', '4fe3ef9f/islands', '4fe3ef9f/job', 'ed7a9df1/killed',
+  '3482ee0d/parallel', '4fe3ef9f/islands', '4fe3ef9f/job', '0e846b4b/killed',
   '8392a734/muloco', '8392a734/revision_2', '8392a734/revision_7_job',
   '8392a734/reader_1_program', '8392a734/legacy_muon', '8392a734/virtual',
   '8392a734/references_virtual', '8392a734/tune', 'ed7a9df1/topk',
+  '0e846b4b/stand_in', '0e846b4b/threads',
 )  # fmt: skip
 
 
