@@ -79,9 +79,9 @@ class Break(NamedTuple):
 
 BREAKS: tuple[Break, ...] = ()
 
-VERSION = '0.11.0'
+VERSION = '0.12.0'
 ROOT = pathlib.Path(__file__).parents[2]
-PROGRAMS = archives.HERE / 'ed7a9df1' / 'programs'
+PROGRAMS = archives.HERE / '0e846b4b' / 'programs'
 EXAMPLES = pathlib.Path('experiments/bring_your_own')
 TIMEOUT_S = 300
 # What a reader types for the placeholders whose form is checked.
@@ -313,7 +313,6 @@ class CommandsTest(ProgramCase):
   def test_they_parse_and_their_configs_resolve(self):
     shutil.copy(self.tiny_model() / 'tokenizer.json', '.')
     self.save('my_code.py', blocks('docs/asynchronous')[1])
-    self.save('two_sites.py', blocks('docs/two_sites')[1])
     self.save('trace.csv', 'minutes,count\n0,13\n')
     variables = {'HOME': str(self.folder)}
     for line in read('commands.txt').splitlines():
@@ -565,7 +564,8 @@ class LongProgramsTest(ProgramCase):
     self.command(
       'sweep', '--config=my_config.py', '--workdir=sweep', '--config.steps=24',
       '--config.islands=2', '--config.sync.download=mine:StochasticInt8',
-      '--arms=arms.py', '--baseline=false',
+      '--config.sync.upload_filter=mine:own_experts', '--arms=arms.py',
+      '--baseline=false',
     )  # fmt: skip
     self.assertEqual(self.output.getvalue().count(' 1 of 1 '), 2)
 

@@ -39,13 +39,16 @@ from diloco_jax import algorithm
 def island_rule(config):
   return algorithm.island_rules.error_feedback(0.9, config.sync.adopt)
 # %% 6
+def own_experts(path, island, islands):
+  return slice(island, None, islands) if '/experts/up' in path else True
+# %% 7
 class Float16:
   def encode(self, x):
     return (x.astype(jnp.float16),)
 
   def decode(self, arrays, shape):
     return arrays[0].astype(jnp.float32)
-# %% 7
+# %% 8
 class StochasticInt8:
   def init(self, shape):
     return ()  # Any pytree of arrays.
