@@ -16,11 +16,8 @@ import diloco_jax
 from tests import atomic_cache
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
-PREVIOUS = 'ed7a9df1'  # The newest release, which is version 0.11.0.
+PREVIOUS = '0e846b4b'  # The newest release, which is version 0.12.0.
 _VARIABLE = 'TEST_RELEASE'
-# Releases up to version 0.11 have this package in `runtimes`.
-_HAS_ROLES = pathlib.Path(diloco_jax.__file__).with_name('roles').is_dir()
-ROLES = 'diloco_jax.roles' if _HAS_ROLES else 'diloco_jax.runtimes.roles'
 
 
 def seeds(name, count):

@@ -6,7 +6,6 @@ A small model stands in for the config's own, and long runs are shortened.
 import importlib
 import pkgutil
 import re
-from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -15,21 +14,14 @@ import pytest
 import diloco_jax
 from diloco_jax.config import builtin
 from diloco_jax.config import schema
+from diloco_jax.migrations.settings import RENAMED_CONFIGS
 from tests import releases
 from tests.comparisons import regression
 from tests.conformance import trial
 
-# These quantize their messages, which the release encodes in NumPy and not in XLA.
-ROUNDED_DIFFERENTLY = (
-  'muloco_scaled', 'muon_int4', 'pretrain_1b', 'pretrain_1b_gpu', 'pretrain_tiny',
-  'streaming_diloco',
-)  # fmt: skip
-
 
 class Task(regression.Task):
   """It has a tensor for each of 24 fragments."""
-
-  joins_batches = True  # Data parallelism then draws the release's noise.
 
   def init(self, key):
     params, state = super().init(key)
@@ -79,12 +71,6 @@ def _all_observed():
 def test_no_shipped_config_has_a_new_warning_or_result(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   released = releases.call(releases.PREVIOUS, _all_observed)
-  assert len(released) >= 29
-  # The release imports this file too, and lacks the package.
-  from diloco_jax.migrations.settings import RENAMED_CONFIGS
-
+  assert len(released) >= 30
   today = {x: _observed(RENAMED_CONFIGS.get(x, x)) for x in released}
-  for name in ROUNDED_DIFFERENTLY:
-    loss = pytest.approx(released[name]['eval_loss'], rel=1e-4)
-    released[name] |= {'params_digest': mock.ANY, 'eval_loss': loss}
   assert today == released

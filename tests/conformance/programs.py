@@ -26,8 +26,8 @@ from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
+from diloco_jax.roles import process
 from diloco_jax.telemetry.analysis import summary
-from tests import releases
 from tests.conformance import tasks
 from tests.conformance import trial as trial_lib
 from tests.conformance.tasks import rows_of
@@ -727,7 +727,7 @@ def invited_islands_follow_a_branch_past_corrupt_data(trial):
     }
 
   with (
-    mock.patch(f'{releases.ROLES}.process.on_signals', stops.append),
+    mock.patch.object(process, 'on_signals', stops.append),
     futures.ThreadPoolExecutor(8) as pool,
   ):
     try:

@@ -1,6 +1,6 @@
 """Runs the conformance table on a release, and stores its results.
 
-  python -m tests.conformance.record ed7a9df1
+  python -m tests.conformance.record 0e846b4b
 
 It needs the git history. A second argument selects programs by a pattern, and
 keeps the stored results of the others.

@@ -26,7 +26,7 @@ from diloco_jax import config as config_lib
 from diloco_jax import launch
 from diloco_jax import main
 from diloco_jax.errors import UserError
-from tests import releases
+from diloco_jax.roles import process
 from tests.conformance import tasks
 
 THREADS = 'threads'
@@ -150,7 +150,7 @@ def serving(config, task=None, **arguments):
   address = f'127.0.0.1:{portpicker.pick_unused_port()}'
   run = config_lib.resolve(config)
   with (
-    mock.patch(f'{releases.ROLES}.process.on_signals', on_signals),
+    mock.patch.object(process, 'on_signals', on_signals),
     futures.ThreadPoolExecutor() as pool,
   ):
     syncer = pool.submit(

@@ -5,7 +5,7 @@
 They are those of each shipped config's lowered step, and of the final parameters, the
 checkpoint keys and the merges of this many reproducible programs.
 
-  python -m tests.generated.digests 40 --release=ed7a9df1
+  python -m tests.generated.digests 40 --release=0e846b4b
 
 This trains that many programs in virtual time or as one program, with today's package
 and with the release's. It exits with 1 unless all their parameters are equal, or have

@@ -24,6 +24,8 @@ from diloco_jax import main
 from diloco_jax.config import serialization
 from diloco_jax.errors import UserError
 from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runs.identity import verification
+from diloco_jax.runs.identity.work import Work
 from diloco_jax.runs.saved_models import model_state
 from tests import releases
 from tests.conformance import trial
@@ -63,7 +65,7 @@ def _task_factory(program):
 
 
 def _upload_filter(program):
-  """Some programs have a filter that the release lacks, and that selects everything."""
+  """Some programs have a filter that selects everything. The release gets none."""
   is_comparable = all(
     not x.get('by_release') and x['file']['preset'] != 'data_parallel'
     for x in program['stages']
@@ -109,7 +111,7 @@ def _write_config(program, stage, name):
 
 
 def _callers_mesh(program):
-  """Every fourth program has a mesh that the release lacks, and that changes nothing."""
+  """Every fourth program has a mesh that changes nothing. The release gets none."""
   if releases.is_unpacked() or int(programs.digest(program), 16) % 4:
     return contextlib.nullcontext()
   return jax.set_mesh(jax.make_mesh((1,), ('notebook',)))
@@ -191,10 +193,6 @@ def _observed(program, workdir):
 
 def _verdicts(program, workdir):
   """Returns what differs for the same task, and for one with an edited loss."""
-  # The release imports this file too, and lacks these modules.
-  from diloco_jax.runs.identity import verification
-  from diloco_jax.runs.identity.work import Work
-
   run = serialization.load(workdir)
   if not program['config']:
     run = user_objects.with_factory(run, _task_factory(program))
