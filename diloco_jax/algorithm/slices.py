@@ -12,6 +12,7 @@ import re
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec
 from jax.sharding import Sharding
@@ -56,6 +57,37 @@ class Slice(NamedTuple):
     shape, index = self._view()
     written = tensor.reshape(shape).at[index].set(value.astype(tensor.dtype))
     return written.reshape(tensor.shape)
+
+  def read_at(self, tensor: jax.Array, starts: jax.Array) -> jax.Array:
+    """Like `read`, at traced starts. Each step must divide its axis."""
+    shape, corner, sizes = self._window(starts)
+    window = jax.lax.dynamic_slice(tensor.reshape(shape), corner, sizes)
+    return window.reshape(self.shape)
+
+  def write_at(
+    self, tensor: jax.Array, value: jax.Array, starts: jax.Array
+  ) -> jax.Array:
+    """Like `write`, at traced starts. Each step must divide its axis."""
+    shape, corner, sizes = self._window(starts)
+    window = value.astype(tensor.dtype).reshape(sizes)
+    written = jax.lax.dynamic_update_slice(
+      tensor.reshape(shape), window, corner
+    )
+    return written.reshape(tensor.shape)
+
+  def _window(
+    self, starts: jax.Array
+  ) -> tuple[Shape, list[jax.Array], list[int]]:
+    """Returns the reshape of `_view`, and the slice's corner and size in it."""
+    shape, index = self._view()
+    strided = (starts[k] for k, step in enumerate(self.steps) if step > 1)
+    corner = []
+    sizes = []
+    for length, x in zip(shape, index, strict=True):
+      is_whole = isinstance(x, slice)
+      corner.append(jnp.zeros((), starts.dtype) if is_whole else next(strided))
+      sizes.append(length if is_whole else 1)
+    return shape, corner, sizes
 
   def sharding(self, of_tensor: Sharding) -> Sharding:
     """Returns the tensor's sharding, without axes that no longer divide."""

@@ -24,7 +24,8 @@ from diloco_jax.island.exchange.programs import NEW
 from diloco_jax.island.exchange.programs import RULE
 from diloco_jax.island.exchange.programs import Group
 from diloco_jax.island.exchange.programs import Groups
-from diloco_jax.island.exchange.views import Views
+from diloco_jax.island.exchange.views import Arrays
+from diloco_jax.island.exchange.views import Location
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import sharding
 
@@ -56,6 +57,7 @@ class Boundary:
     design: The rule and the codecs.
     offloads: Whether anchors and states wait in pinned host memory. It may be turned on
       at any time, and differ between the processes.
+    value_shardings: How each fragment's values lie in the parameters, by name.
   """
 
   def __init__(
@@ -68,20 +70,16 @@ class Boundary:
     loop: Loop | None = None,
   ) -> None:
     self.design, self.offloads, self._loop = design, offloads, loop
-    self._views = Views(partition, shardings)
-    self._names = [sorted(x) for x in partition.names]
-    self._shapes = [
-      {
-        name: jax.ShapeDtypeStruct(
-          partition.shapes[name], partition.dtypes[name], sharding=where
-        )
-        for name, where in partition.take(shardings, p).items()
-      }
-      for p in range(len(partition.sizes))
+    self._locations = [
+      Location(partition, p, shardings) for p in range(len(partition.sizes))
+    ]
+    self.value_shardings = [
+      partition.take(shardings, p) for p in range(len(partition.sizes))
     ]
     self._programs: dict[int, list[programs.Programs]] = {}
     self._first = jax.tree.leaves(shardings)[0]
     self._indices: dict[int, jax.Array] = {}
+    self._placed_starts: dict[int, Arrays] = {}
 
   def programs_of(self, island: int = 0) -> list[programs.Programs]:
     """Returns those of each fragment. Only an upload filter makes islands differ."""
@@ -90,7 +88,7 @@ class Boundary:
     if place not in self._programs:
       self._programs[place] = [
         programs.of(self.design.of(p, place), x)
-        for p, x in enumerate(self._shapes)
+        for p, x in enumerate(self._locations)
       ]
     return self._programs[place]
 
@@ -126,6 +124,16 @@ class Boundary:
       self._indices[island] = moving.place(np.array(island, np.int32), where)
     return self._indices[island]
 
+  def _starts(self, fragment: int) -> Arrays:
+    """Returns the starts of a fragment's slices, which also cross only once."""
+    if fragment not in self._placed_starts:
+      where = programs.replicated(self._first)
+      starts = self._locations[fragment].starts
+      self._placed_starts[fragment] = tuple(
+        moving.place(x, where) for x in starts
+      )
+    return self._placed_starts[fragment]
+
   def _settled(self, results: PyTree) -> PyTree:
     """Waits on several CPUs, which abort if the collectives of programs overlap."""
     must_wait = self._first.num_devices > 1 and jax.default_backend() == 'cpu'
@@ -139,15 +147,11 @@ class Boundary:
   def _loaded(self, given: Groups, *kinds: str) -> Groups:
     """Returns groups on the devices. A missing one is empty."""
     return {
-      kind: programs.group(
-        kind, self._moved(given.get(kind, {}), 'device').values()
-      )
+      kind: programs.group(kind, self._moved(given[kind], 'device').values())
+      if given.get(kind)
+      else {}
       for kind in kinds
     }
-
-  def _local(self, params: PyTree, fragment: int) -> tuple[jax.Array, ...]:
-    found = self._views.view(params, fragment)
-    return tuple(found[x] for x in self._names[fragment])
 
   def _new(self, own: programs.Programs, given: Groups) -> Group:
     """Returns a broadcast's value, which may come whole, encoded or as a difference."""
@@ -163,13 +167,13 @@ class Boundary:
   def _adopt(
     self, params: PyTree, fragment: int, mode: str, given: Groups, island: int
   ) -> tuple[PyTree, Groups]:
-    own, local = (
-      self.programs_of(island)[fragment],
-      self._local(params, fragment),
-    )
+    own = self.programs_of(island)[fragment]
+    location = self._locations[fragment]
+    local = location.take(params)
+    starts = self._starts(fragment)
     if mode == REPEAT:
       new = self._settled(
-        own.repeat(local, self._loaded(given, ANCHOR)[ANCHOR])
+        own.repeat(local, starts, self._loaded(given, ANCHOR)[ANCHOR])
       )
     else:
       new = self._new(own, given)
@@ -178,18 +182,17 @@ class Boundary:
       before = self._loaded(given, RULE, ANCHOR)
       results[RULE] = self._settled(own.trim(before[RULE], before[ANCHOR], new))
     if mode in (REPEAT, RESUME) or not (needed := own.needs(mode)):
-      local = own.overwrite(local, new)
+      local = own.overwrite(local.split, starts, new)
     else:
       groups = self._loaded({x: given.get(x, {}) for x in needed}, RULE, *MERGE)
       groups[NEW], state = new, groups.pop(RULE)
       memory = {x.sharding.memory_kind for x in given.get(RULE, {}).values()}
       receive = own.receive[memory == {sharding.HOST_MEMORY}]
       local, state, has_worked = receive(
-        local, state, groups, self._index(island), mode
+        local, starts, state, groups, self._index(island), mode
       )
       results |= {RULE: state, CHECKS: {CHECKS: has_worked}}
-    values = dict(zip(self._names[fragment], self._settled(local), strict=True))
-    return self._views.put(params, fragment, values), results
+    return location.put(params, self._settled(local)), results
 
   def _run(
     self,
@@ -204,7 +207,8 @@ class Boundary:
       return params, own.start(self._loaded(given, ANCHOR)[ANCHOR], index)
     if operation == SEND:
       groups = self._loaded(given, ANCHOR, RULE, CODEC)
-      return params, own.send(self._local(params, fragment), groups, index)
+      local = self._locations[fragment].take(params)
+      return params, own.send(local, self._starts(fragment), groups, index)
     return self._adopt(params, fragment, operation, given, island)
 
   def run(
@@ -226,7 +230,7 @@ class Boundary:
     if self._loop is None or operation == START:
       params = update(params)
     else:
-      names, adopts = self._views.tensors(fragment), operation != SEND
+      names, adopts = self._locations[fragment].tensors, operation != SEND
       params = self._loop.updated(params, names, update, adopts=adopts)
     return params, {
       kind: self._moved(x, sharding.HOST_MEMORY) if kind in _OFFLOADED else x
@@ -237,10 +241,12 @@ class Boundary:
   def warm_up(self, params: PyTree, island: int = 0) -> None:
     """Compiles the programs of a period, without allocating anything."""
     if self._loop is not None:
-      params = self._loop.inward(params)
-    self._views.warm_up(params)
-    for own in dict.fromkeys(self.programs_of(island)):
+      self._loop.inward(params)  # This compiles the loop's conversions.
+    fragment_of = {own: p for p, own in enumerate(self.programs_of(island))}
+    for own, p in fragment_of.items():
       for lowered in own.lowered(
-        encodes=not self.is_in_host_memory, offloads=self.offloads
+        self._starts(p),
+        encodes=not self.is_in_host_memory,
+        offloads=self.offloads,
       ):
         lowered.compile()

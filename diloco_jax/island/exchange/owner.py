@@ -117,7 +117,7 @@ class Exchange:
   # What the devices hold.
 
   def _give(self, fragment: int, value: Anchor) -> Held:
-    arrays: PyTree = programs.group(NEW, (value[x] for x in sorted(value)))
+    arrays: PyTree = programs.group(NEW, [value[x] for x in sorted(value)])
     if isinstance(next(iter(value.values())), jax.Array):
       return Held(arrays)  # The host shares it with the devices.
     return self.devices.give(fragment, arrays)

@@ -3,6 +3,9 @@
 A program takes and returns *groups* of arrays, whose keys are positions instead of
 names. So fragments of equal shapes share their compilations, unless a user's rule may
 read the names, and every group can travel between the hosts of an island.
+
+The programs also take a fragment's slices out of their tensors and put them back; see
+`views`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,6 +27,10 @@ from diloco_jax.algorithm import exchange
 from diloco_jax.algorithm import quantize
 from diloco_jax.algorithm.uploads import Selection
 from diloco_jax.algorithm.uploads import Uploads
+from diloco_jax.island.exchange.views import Arrays
+from diloco_jax.island.exchange.views import Local
+from diloco_jax.island.exchange.views import Location
+from diloco_jax.island.exchange.views import View
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
 from diloco_jax.pytrees import PyTree
@@ -114,7 +121,7 @@ class Programs:
     self,
     design: Design,
     names: tuple[str, ...],
-    params: tuple[jax.ShapeDtypeStruct, ...],
+    view: View,
   ) -> None:
     """Compiles nothing yet. `names` is sorted."""
     self._design, self._arithmetic, self._names = (
@@ -122,11 +129,12 @@ class Programs:
       design.arithmetic,
       names,
     )
-    self._params = params
-    self._whole = replicated(params[0].sharding)
-    self.shapes = self._shapes(params)
+    self._view = view
+    self._whole = replicated(view.values[0].sharding)
+    self.shapes = self._shapes(view.values)
     self._where = jax.tree.map(lambda x: x.sharding, self.shapes)
-    own, local = self._shardings, tuple(x.sharding for x in params)
+    own = self._shardings
+    local = jax.tree.map(lambda x: x.sharding, view.shapes)
     self.start = jax.jit(self._start, out_shardings=own(RULE, CODEC))
     self.send = jax.jit(
       self._send, out_shardings=own(WIRE, DELTA, CODEC, CHECKS)
@@ -140,13 +148,15 @@ class Programs:
     self.repeat = jax.jit(self._repeat, out_shardings=self._where[NEW])
     self.trim = jax.jit(self._trim, out_shardings=self._where[RULE])
     # The shardings are given, so that the training step need not compile again.
-    self.overwrite = jax.jit(self._overwrite, out_shardings=local)
+    self.overwrite = jax.jit(
+      self._overwrite, out_shardings=local, donate_argnums=0
+    )
     # By whether it may also donate the state, which is so for an offloaded one's copy.
     self.receive = {
       is_copy: jax.jit(
         self._receive,
-        static_argnums=4,
-        donate_argnums=(0, 1) if is_copy else 0,
+        static_argnums=5,
+        donate_argnums=(0, 2) if is_copy else 0,
         keep_unused=True,
         out_shardings=(local, self._where[RULE], self._whole),
       )
@@ -246,8 +256,9 @@ class Programs:
     return {kind: group(kind, x.values()) for kind, x in found.items()}
 
   def _send(
-    self, local: tuple[jax.Array, ...], given: Groups, island: jax.Array
+    self, local: Local, starts: Arrays, given: Groups, island: jax.Array
   ) -> Groups:
+    values = self._view.read(local, starts)
     where = tuple(self._where[NEW].values())
     anchor = self._tensors(given[ANCHOR])
     keys = sorted(
@@ -255,7 +266,7 @@ class Programs:
     )
     sent = self._arithmetic.send(
       anchor,
-      self._tensors(jax.lax.with_sharding_constraint(local, where)),
+      self._tensors(jax.lax.with_sharding_constraint(values, where)),
       self._rule_state(given[RULE]),
       dict(zip(keys, given[CODEC].values(), strict=True)),
       island,
@@ -284,27 +295,30 @@ class Programs:
       ),
     )
 
-  def _repeat(self, local: tuple[jax.Array, ...], anchor: Group) -> Group:
+  def _repeat(self, local: Local, starts: Arrays, anchor: Group) -> Group:
+    values = self._view.read(local, starts)
     base = self._tensors(anchor)
-    delta = exchange.pseudo_gradient(base, self._tensors(local))
+    delta = exchange.pseudo_gradient(base, self._tensors(values))
     return self._group(NEW, jax.tree.map(jnp.subtract, base, delta))
 
   def _trim(self, residual: Group, anchor: Group, new: Group) -> Group:
     kept = exchange.unsent(*map(self._tensors, (residual, anchor, new)))
     return self._group(RULE, kept)
 
-  def _overwrite(self, local: tuple[jax.Array, ...], new: Group) -> PyTree:
+  def _overwrite(self, split: Arrays, starts: Arrays, new: Group) -> Local:
+    values = A.adopt_overwrite(self._view.values, tuple(new.values()))
     # The next step donates its parameters, and the anchor must outlive that.
-    return jax.tree.map(jnp.copy, A.adopt_overwrite(local, tuple(new.values())))
+    return self._view.write(split, starts, jax.tree.map(jnp.copy, values))
 
   def _receive(
     self,
-    local: tuple[jax.Array, ...],
+    local: Local,
+    starts: Arrays,
     kept: Group,
     given: Groups,
     island: jax.Array,
     adopt: str,
-  ) -> tuple[tuple[jax.Array, ...], Group, jax.Array]:
+  ) -> tuple[Local, Group, jax.Array]:
     """Applies the rule, or else the built-in adoption that `adopt` names."""
     arithmetic, included = self._arithmetic, None
     if given[WIRE]:
@@ -318,11 +332,13 @@ class Programs:
         adopt, arithmetic.alpha, selection=self.selection
       )
     anchor, new = self._tensors(given[ANCHOR]), self._tensors(given[NEW])
+    values = self._view.read(local, starts)
     adopted, state, has_worked = arithmetic.receive(
-      self._tensors(local), anchor, new, state, included, island
+      self._tensors(values), anchor, new, state, included, island
     )
+    values = tuple(adopted[x] for x in self._names)
     return (
-      tuple(adopted[x] for x in self._names),
+      self._view.write(local.split, starts, values),
       group(RULE, named.named({RULE: state}).values()),
       jnp.bool_(True) if has_worked is None else has_worked,
     )
@@ -339,29 +355,33 @@ class Programs:
     return () if arithmetic.adopt == OVERWRITE else (RULE,)
 
   def lowered(
-    self, *, encodes: bool, offloads: bool
+    self, starts: Arrays, *, encodes: bool, offloads: bool
   ) -> Iterator[jax.stages.Lowered]:
     """Yields the programs of a period, in which a broadcast may arrive encoded."""
-    shapes, local = self.shapes, self._params
-    where = replicated(jax.tree.leaves(local)[0].sharding)
-    island = jax.ShapeDtypeStruct((), np.int32, sharding=where)
+    shapes, local = self.shapes, self._view.shapes
+    island = jax.ShapeDtypeStruct((), np.int32, sharding=self._whole)
     if shapes[RULE] or shapes[CODEC]:
       yield self.start.lower(shapes[ANCHOR], island)
     yield self.send.lower(
-      local, {x: shapes[x] for x in (ANCHOR, RULE, CODEC)}, island
+      local, starts, {x: shapes[x] for x in (ANCHOR, RULE, CODEC)}, island
     )
     if encodes and self._design.download != 'f32':
       yield self.decode.lower(shapes[BROADCAST])
     if encodes and A.quantizes(self._design.download):
       yield self.add.lower(shapes[ANCHOR], shapes[NEW])
-    yield self.overwrite.lower(local, shapes[NEW])
+    yield self.overwrite.lower(local.split, starts, shapes[NEW])
     if needed := self.needs(BY_RULE):
       receive = self.receive[offloads and bool(shapes[RULE])]
       given = {x: shapes[x] if x in (NEW, *needed) else {} for x in MERGE}
-      yield receive.lower(local, shapes[RULE], given, island, BY_RULE)
+      yield receive.lower(local, starts, shapes[RULE], given, island, BY_RULE)
       if given[WIRE]:
         yield receive.lower(
-          local, shapes[RULE], given | {WIRE: {}, DELTA: {}}, island, BY_RULE
+          local,
+          starts,
+          shapes[RULE],
+          given | {WIRE: {}, DELTA: {}},
+          island,
+          BY_RULE,
         )
 
 
@@ -397,10 +417,8 @@ def states(
 _shared = functools.lru_cache(maxsize=256)(Programs)
 
 
-def of(design: Design, params: Shapes) -> Programs:
-  """Returns the programs for a fragment's shapes and shardings."""
-  names = tuple(sorted(params))
-  shapes = tuple(params[x] for x in names)
+def of(design: Design, location: Location) -> Programs:
+  """Returns the programs for the fragment at a location."""
   if design.arithmetic.own_rule is not None or design.uploads:
-    return Programs(design, names, shapes)
-  return _shared(design, tuple(group('', names)), shapes)
+    return Programs(design, location.names, location.view)
+  return _shared(design, tuple(group('', location.names)), location.view)

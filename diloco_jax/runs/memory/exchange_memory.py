@@ -2,9 +2,12 @@
 
 from typing import NamedTuple
 
+import jax
+
 from diloco_jax import algorithm as A
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange.views import Location
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs.method import layout
 from diloco_jax.training import sharding
@@ -39,8 +42,11 @@ def of(
 ) -> Sizes:
   """Returns the sizes, given the shapes and shardings of the parameters."""
   design = layout.design(run, partition)._replace(is_simulated=is_simulated)
-  fragments = (partition.take(params, p) for p in range(len(partition.sizes)))
-  made = [programs.of(design, x) for x in fragments]
+  shardings = jax.tree.map(lambda x: x.sharding, params)
+  made = [
+    programs.of(design, Location(partition, p, shardings))
+    for p in range(len(partition.sizes))
+  ]
   each = [
     {k: sharding.device_bytes(x) for k, x in own.shapes.items()} for own in made
   ]

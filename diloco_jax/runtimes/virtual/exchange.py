@@ -123,14 +123,10 @@ class Resident(Exchange):
     super().__init__(partition, boundary.design.download, boundary)
     # The captures that were dispatched behind the current step, by fragment.
     self._expected: dict[int, Capture] = {}
-
-  def _shardings(self, fragment: int) -> dict[str, jax.sharding.Sharding]:
-    shapes = self.devices.programs_of(fragment).shapes[programs.NEW]
-    names = sorted(self.partition.names[fragment])
-    return {k: x.sharding for k, x in zip(names, shapes.values(), strict=True)}
+    self._shardings = boundary.value_shardings
 
   def _as_anchor(self, fragment: int, value: PyTree) -> Anchor:
-    placed = jax.device_put(dict(value), self._shardings(fragment))
+    placed = jax.device_put(dict(value), self._shardings[fragment])
     return Anchor(placed, value.digest)
 
   def _is_same(self, anchor: PyTree, value: PyTree) -> bool:
@@ -163,7 +159,7 @@ class Resident(Exchange):
   # Receiving.
 
   def received(self, fragment: int, version: _Version) -> Anchor:
-    return version.on(self._shardings(fragment))
+    return version.on(self._shardings[fragment])
 
   def _received(
     self, own: Fragment, digest: str, payload: _Delivery

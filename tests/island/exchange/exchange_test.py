@@ -13,6 +13,7 @@ import pytest
 from diloco_jax import algorithm as A
 from diloco_jax.algorithm.exchange import Arithmetic
 from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange import views
 from diloco_jax.island.exchange.moving import on_host
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import BLEND
@@ -138,13 +139,22 @@ class WarmUpTest(absltest.TestCase):
     fragments = Fragments(A.partition(host, 4))
     self.assertLen(set(fragments.devices.boundary.programs_of()), 1)
 
+  def test_slices_that_differ_in_their_start_share_their_programs(self):
+    host = {'layers': {'w': np.ones((8, 16, 32), np.float32)}}
+    partition = A.partition(host, 8, split=True)
+    self.assertLen(partition.slices, 8)
+    shardings = jax.tree.map(lambda x: jnp.asarray(x).sharding, host)
+    fragments = Fragments(partition, shardings=shardings)
+    self.assertLen(set(fragments.devices.boundary.programs_of()), 1)
+
 
 class ShardingTest(absltest.TestCase):
   def test_a_message_whose_rows_do_not_divide_stays_sharded(self):
     mesh = jax.sharding.AbstractMesh((4,), ('fsdp',))
     where = jax.NamedSharding(mesh, jax.P(None, 'fsdp'))
-    params = {'w': jax.ShapeDtypeStruct((6, 1024), np.float32, sharding=where)}
-    made = programs.of(programs.Design(Arithmetic(REBASE), 'bf16'), params)
+    params = {'w': jax.ShapeDtypeStruct((6, 1024), np.float32)}
+    location = views.Location(A.partition(params, 1), 0, {'w': where})
+    made = programs.of(programs.Design(Arithmetic(REBASE), 'bf16'), location)
     for kind in programs.WIRE, programs.BROADCAST:
       self.assertEqual(
         [x.sharding for x in made.shapes[kind].values()], [where]

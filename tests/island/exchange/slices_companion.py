@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec
 import numpy as np
 
 from diloco_jax import algorithm as A
-from diloco_jax.algorithm.fragments import by_name
+from diloco_jax.island.exchange import views
 from diloco_jax.protocol import messages as m
 from diloco_jax.training import sharding
 from diloco_jax.transport.base import Payload
@@ -47,13 +47,17 @@ def main():
   fragments.warm_up(params)
 
   collectives = []
-  for p, sliced in fragments.devices.boundary._views._sliced.items():
-    leaves = by_name(params)
-    tensors = {name: leaves[name] for name in sliced.tensors}
-    values = sliced.read(tensors)
+  for p in range(FRAGMENTS):
+    location = views.Location(part, p, shardings)
+    view, local = location.view, location.take(params)
+    starts = tuple(location.starts)
+    read = jax.jit(view.read)
+    write = jax.jit(
+      view.write, out_shardings=jax.tree.map(lambda x: x.sharding, local)
+    )
     for text in (
-      sliced.read.lower(tensors).compile().as_text(),
-      sliced.write.lower(tensors, values).compile().as_text(),
+      read.lower(local, starts).compile().as_text(),
+      write.lower(local.split, starts, read(local, starts)).compile().as_text(),
     ):
       found = re.findall(r'all-gather|all-to-all|all-reduce|permute', text)
       collectives += [[p, x] for x in found]

@@ -7,9 +7,11 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+from diloco_jax import algorithm as A
 from diloco_jax import main
 from diloco_jax.algorithm.exchange import Arithmetic
 from diloco_jax.island.exchange import programs
+from diloco_jax.island.exchange import views
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runtimes.virtual import exchange
 from diloco_jax.syncer import device_merge
@@ -29,10 +31,12 @@ def _traced(codec, sharding=None):
   tensors = placed([jnp.zeros((2, 256, 384)), jnp.zeros(384)])
   design = programs.Design(Arithmetic('rebase', 0.0, codec, 0.9), codec)
   where = sharding or jax.sharding.make_single_device_sharding(jax.devices()[0])
-  local = tuple(x.update(sharding=where) for x in tensors)
-  own = programs.of(
-    design._replace(is_simulated=True), dict(zip('ab', local, strict=True))
+  params = dict(zip('ab', tensors, strict=True))
+  location = views.Location(
+    A.partition(params, 1), 0, dict.fromkeys('ab', where)
   )
+  local = location.view.shapes
+  own = programs.of(design._replace(is_simulated=True), location)
   shapes = own.shapes
   groups = device_merge._Group((0,), True), device_merge._Group((1,))
   encoded, factors = (
@@ -41,13 +45,13 @@ def _traced(codec, sharding=None):
   )
   island = placed(jnp.int32(0))
   yield own.send.trace(
-    local, {x: shapes[x] for x in ('anchor', 'rule', 'codec')}, island
+    local, (), {x: shapes[x] for x in ('anchor', 'rule', 'codec')}, island
   )
   yield device_merge._combine.trace([encoded] * 8, factors, groups)
   yield exchange._received.trace(tensors, tensors, {}, codec)
   merge = {x: shapes[x] for x in programs.MERGE}
   yield own.receive[True].trace(
-    local, shapes['rule'], merge, island, programs.BY_RULE
+    local, (), shapes['rule'], merge, island, programs.BY_RULE
   )
 
 
