@@ -9,12 +9,11 @@ The one exception is a field declared with `frozen.added`: it is written only
 when it differs from its default, and may be missing.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 import dataclasses
 import functools
 import json
 import math
-import operator
 import re
 import types
 import typing
@@ -65,29 +64,26 @@ def to_plain(value: Any) -> Any:
 
 
 @functools.cache
-def _reader(cls: type) -> Callable[[object], dict[str, Any]]:
-  """Returns `_shallow` for one class. Every event of a run passes through it."""
+def _layout(
+  cls: type,
+) -> tuple[tuple[str, ...], tuple[tuple[str, object], ...]]:
+  """Returns a dataclass's fields, and the defaults of those that were added."""
   if not hasattr(cls, '__dataclass_fields__'):
     raise TypeError(f'cannot record a {cls.__name__}')
-  keys, added = ('_', *_hints(cls)), tuple(_added(cls).items())
-  if len(keys) == 1:
-    return lambda _: {'_': cls.__name__}
-  values = operator.attrgetter('__class__.__name__', *keys[1:])
-
-  def read(value: object) -> dict[str, Any]:
-    fields = dict(zip(keys, values(value), strict=False))
-    for name, default in added:
-      if fields[name] == default:
-        del fields[name]
-    return fields
-
-  return read
+  return tuple(_hints(cls)), tuple(_added(cls).items())
 
 
 def _shallow(value: Any) -> dict[str, Any]:
-  """A dataclass as a dict of its fields, for `json.dumps`."""
+  """A dataclass as a dict of its fields. Every event of a run passes through it."""
   cls: type = type(value)
-  return _reader(cls)(value)
+  names, added = _layout(cls)
+  fields = {'_': cls.__name__}
+  for name in names:
+    fields[name] = getattr(value, name)
+  for name, default in added:
+    if fields[name] == default:
+      del fields[name]
+  return fields
 
 
 _ENCODER = json.JSONEncoder(
@@ -105,14 +101,10 @@ def to_json(value: Any) -> str:
   return _ENCODER.encode(value)
 
 
-_TEXT_ENCODER = json.JSONEncoder(
+# As `to_json`, also of numbers that are not finite; for digests only.
+to_text = json.JSONEncoder(
   default=_shallow, separators=(',', ':'), check_circular=False
-)
-
-
-def to_text(value: Any) -> str:
-  """As `to_json`, also of numbers that are not finite; for digests only."""
-  return _TEXT_ENCODER.encode(value)
+).encode
 
 
 def _checked(hint: Any, value: Any, where: str) -> Any:

@@ -227,11 +227,15 @@ class OnDevice(combining.Combiner):
 
   def _gathered(self, deltas: Sequence[Contribution]) -> list[A.Encoded]:
     # JAX may go through the host to move an array that is on several devices.
-    replicas = jax.tree.map(
-      lambda x: x.addressable_data(0) if x.sharding.num_devices > 1 else x,
-      [x.encoded for x in deltas],
-    )
-    gathered: list[A.Encoded] = jax.device_put(replicas, self._device)
+    replicas = [
+      jax.tree.map(lambda x: x.addressable_data(0), own.encoded)
+      for own in deltas
+    ]
+    gathered: list[A.Encoded] = replicas
+    if any(
+      x.measured.addressable_data(0).device != self._device for x in deltas
+    ):
+      gathered = jax.device_put(replicas, self._device)
     return [
       _unpacked(x, own.selection) if own.selection.kind else x
       for x, own in zip(gathered, deltas, strict=True)

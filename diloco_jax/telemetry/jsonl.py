@@ -6,6 +6,7 @@ line break is torn: readers leave it out, and the next writer removes it.
 
 from collections.abc import Iterator, Mapping
 import contextlib
+import functools
 import json
 import math
 import os
@@ -136,8 +137,10 @@ class LineFile:
     with self._lock:
       if not self._open:
         raise ValueError('append to a closed file')
-      self.keep_present()
-      room.retried(self._path, lambda: self._write(line), room.LINES)
+      if self._mirrored is not None:
+        self.keep_present()
+      write = functools.partial(self._write, line)
+      room.retried(self._path, write, room.LINES)
     if durable:
       os.fsync(self._fd)
 

@@ -85,10 +85,12 @@ def is_catching_up(turn: Turn, island: s.Island) -> bool:
   """Returns whether rule 20 schedules the broadcasts to an island."""
   if not turn.has_history or policies.of(turn).has_fixed_schedule:
     return False
-  return not island.report.versions or any(
-    held < x.first or x.version.merges - held.merges > 1
-    for x, held in zip(turn.fragments, island.report.versions, strict=True)
-  )
+  if not island.report.versions:
+    return True
+  for piece, held in zip(turn.fragments, island.report.versions, strict=True):
+    if held < piece.first or piece.version.merges - held.merges > 1:
+      return True
+  return False
 
 
 def _may_send(turn: Turn, island: s.Island, fragment: int) -> bool:

@@ -86,7 +86,7 @@ def count(turn: Turn) -> None:
 
 def _merged_steps(turn: Turn) -> int:
   """Returns the most inner steps that are merged into one fragment."""
-  return max((x.steps for x in turn.fragments), default=0)
+  return max([x.steps for x in turn.fragments], default=0)
 
 
 def tell(turn: Turn, island: s.Island) -> None:

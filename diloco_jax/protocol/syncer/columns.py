@@ -7,7 +7,6 @@ computes them again if it is asked.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import cast
 import weakref
 
 from diloco_jax.protocol.syncer import state as s
@@ -40,8 +39,6 @@ class Column[V: Hashable]:
 
   def put(self, index: int, value: V | None) -> None:
     old = self.values[index]
-    if value == old:
-      return
     self.values[index] = value
     if old is not None:
       self.total -= old if isinstance(old, int) else 0
@@ -106,9 +103,11 @@ def column[V: Hashable](
     found = known[of] = Column[Hashable](values, given)
   while found.stale:
     index = found.stale.pop()
-    found.put(index, of(islands[index], *given))
+    value = of(islands[index], *given)
+    if value != found.values[index]:
+      found.put(index, value)
   found.given = given  # The same objects compare faster than equal ones.
-  return cast('Column[V]', found)
+  return found  # type: ignore[return-value]
 
 
 def is_live(island: s.Island) -> bool:

@@ -7,6 +7,7 @@ one rule only, and most are records that `records/` defines and explains.
 
 import bisect
 from collections.abc import Mapping
+import operator
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import branch_point
@@ -252,7 +253,9 @@ class Round(Record):
 
   def place_of(self, island: int) -> int | None:
     """Returns an island's position among the members, if it is one."""
-    k = bisect.bisect_left(self.members, island, key=lambda x: x.island)
+    k = bisect.bisect_left(
+      self.members, island, key=operator.attrgetter('island')
+    )
     is_member = k < len(self.members) and self.members[k].island == island
     return k if is_member else None
 

@@ -156,11 +156,11 @@ class Turn:
 
   def where(self, test: Callable[..., bool], *given: object) -> list[s.Island]:
     """Returns the islands that pass a test, by id and without a scan."""
-    found = self.column(test, *given).groups.get(True)
+    found = columns.column(self.islands, test, given).groups.get(True)
     return [self.islands[k] for k in sorted(found)] if found else []
 
   def live_count(self) -> int:
-    return self.column(columns.is_live).total
+    return columns.column(self.islands, columns.is_live, ()).total
 
   def live(self) -> list[s.Island]:
     if self._live is None:

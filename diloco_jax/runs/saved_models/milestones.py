@@ -168,7 +168,9 @@ class Milestones:
     A milestone at the end of the run is left to `finish`, so that it includes
     the final merges.
     """
-    if state.phase != s.OPEN or state.global_step >= state.length:
+    if not self._every or state.phase != s.OPEN:
+      return 0
+    if state.global_step >= state.length:
       return 0
     return self._reach(state)
 

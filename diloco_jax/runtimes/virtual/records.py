@@ -170,7 +170,8 @@ class Records(Observer):
         self._row(new, world, abandoned_after=new.global_step)
       if step := self._milestones.due(new):
         self._milestones.keep(step, _store_of(world))
-      self._evaluate_if_due(world, new.global_step)
+      if self._evaluate_every:
+        self._evaluate_if_due(world, new.global_step)
     elif int(who.partition('/')[2]) >= _OPEN_ISLANDS_MAX:
       self._tapes[name].release()
       if name in self._writers:

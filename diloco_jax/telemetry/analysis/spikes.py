@@ -78,7 +78,7 @@ class _Island:
       self.highest = max(self.highest, abs(self.level or 0.0))
       self.reference.append(oldest)
       self.last_usual_step = oldest_step
-    self.level = statistics.median(x for _, x in self.recent)
+    self.level = statistics.median([x for _, x in self.recent])
 
   def spike(self, is_settling: bool) -> tuple[float, float] | None:
     """Returns the usual loss and the limit of a spike that begins now."""

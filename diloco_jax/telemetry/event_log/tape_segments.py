@@ -265,7 +265,7 @@ class SealingFile:
 
   def _with_room(self) -> jsonl.LineFile:
     """Returns the file to append to, after sealing it if it was full."""
-    file = self._open()
+    file = self._file or self._open()
     if self._room > 0 or not self._sealing.segment_bytes:
       return file
     file.keep_present()

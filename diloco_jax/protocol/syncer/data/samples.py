@@ -77,9 +77,11 @@ def counted_steps(turn: Turn) -> int:
   accounts = turn.state.ledger.accounts
   steps = turn.column(_steps_if_connected, accounts)
   total = steps.total
+  if not (away := steps.groups.get('away')):
+    return total
   has_merges = any(x.included for x in turn.fragments)
   if has_merges or turn.rounds or turn.state.recovering:
-    for k in steps.groups.get('away', ()):
+    for k in away:
       total += max(0, spent_step(turn, turn.islands[k]) - accounts[k].since)
   return total
 

@@ -49,7 +49,7 @@ def record_surge(turn: Turn, c: m.Contribution, norm: float) -> bool:
   """Records a contribution's surge, and returns whether any peak defines it."""
   piece = turn.fragments[c.fragment]
   peaks = piece.confirmed, *piece.peaks.values()
-  largest = max(references.scaled(x, c.c_steps) for x in peaks)
+  largest = max([references.scaled(x, c.c_steps) for x in peaks])
   turn.update_island(
     c.island, 'trust', surge=norm / largest if largest else 0.0
   )

@@ -43,7 +43,7 @@ def cost(piece: s.Fragment, island: s.Island, fragment: int) -> float:
 
 def steady_size(pieces: Sequence[s.Fragment], sizes: Sequence[int]) -> float:
   """Returns what an island that is up to date downloads in one period."""
-  return sum(x.ratio * size for x, size in zip(pieces, sizes, strict=True))
+  return sum([x.ratio * size for x, size in zip(pieces, sizes, strict=True)])
 
 
 def is_urgent(piece: s.Fragment, island: s.Island, fragment: int) -> bool:

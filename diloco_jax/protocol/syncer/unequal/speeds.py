@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 import itertools
+import operator
 import statistics
 
 from diloco_jax.protocol import messages as m
@@ -107,7 +108,7 @@ def boundary_s(island: s.Island) -> float:
 def pace_s(islands: Sequence[s.Island]) -> float:
   """Returns the step time of the islands that do most of the work, or 0."""
   left = PACE_SHARE * sum(map(tokens_per_s, islands))
-  for island in sorted(islands, key=lambda x: x.speed.usual_s):
+  for island in sorted(islands, key=operator.attrgetter('speed.usual_s')):
     left -= tokens_per_s(island)
     if left <= 0:
       return island.speed.usual_s
