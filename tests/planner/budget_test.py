@@ -129,6 +129,24 @@ def test_the_measured_speed_is_that_of_the_rows(job):
   )
 
 
+@pytest.mark.integration
+def test_epochs_are_counted_in_a_token_folder_and_never_guessed(plan, tmp_path):
+  text, tokens = tmp_path / 'text.txt', tmp_path / 'tokens'
+  text.write_text(''.join(f'{k} and {k} make {2 * k}\n' for k in range(9000)))
+  raw = f'--config.data.path={text}'
+  assert not main.main(['', 'tokenize', *TOY, raw, f'--out={tokens}'])
+  flags = *TOY, '--topology=h100:1', '--config.data.epochs=2'
+  assert 'output of `tokenize`' in plan(*flags, raw)
+  assert plan(*flags, raw, '--json')['totals'] is None
+  assert 'size is unknown' in plan(*flags, raw, '--hours=1')
+  found = plan(*flags, f'--config.data.path={tokens}', '--json')
+  trained = found['steps'] * found['islands'] * found['step_tokens']
+  assert trained == pytest.approx(2 * text.stat().st_size, rel=0.1)
+  assert found['totals']['seconds'] == pytest.approx(
+    found['steps'] * found['step_s']
+  )
+
+
 def test_the_recorded_predictions_are_within_a_tenth():
   fitting, too_slow = json.loads(MEASURED.read_text())
   assert fitting['plan'] == pytest.approx(fitting['real'], rel=0.1)

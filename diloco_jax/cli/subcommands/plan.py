@@ -28,16 +28,32 @@ from diloco_jax.planner import proposal
 from diloco_jax.planner import report
 from diloco_jax.planner import retargeting
 from diloco_jax.planner import waste
+from diloco_jax.runs.assembly import settling
 from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
 
 _BUDGET_FLAGS = ('link_mbps', 'price', 'hours')
+_FOR_A_LENGTH = 'set data.path to the output of `tokenize`, or set steps'
 _SIZED = 'pretrain'  # The config that takes a size.
 
 
-def _refuse_budget(args: flags.FlagValues, got: str, fix: str = '') -> None:
-  if named := [f'--{x}' for x in _BUDGET_FLAGS if args[x].present]:
+def _refuse_budget(
+  args: flags.FlagValues,
+  got: str,
+  fix: str = '',
+  names: Sequence[str] = _BUDGET_FLAGS,
+) -> None:
+  if named := [f'--{x}' for x in names if args[x].present]:
     raise UserError([Problem(', '.join(named), got, '', fix)])
+
+
+def _has_known_length(run: RunConfig) -> bool:
+  """Returns whether the steps can be counted without reading a corpus."""
+  if not getattr(run.data, 'epochs', 0):
+    return True
+  from diloco_jax.data.text.token_cache import prepared
+
+  return prepared.stored(run.data.path) is not None
 
 
 class _Question:
@@ -64,9 +80,10 @@ class _Question:
   def resolve(self, changes: proposal.Settings) -> RunConfig:
     config, changes = copy.deepcopy(self._config), {**self.fitted, **changes}
     config.update_from_flattened_dict(changes)
-    return config_lib.resolve(
+    run = config_lib.resolve(
       config, flags={*self.given, *changes}, async_mode=self._args.async_mode
     )
+    return settling.with_epochs(run) if _has_known_length(run) else run
 
   def for_link(self) -> proposal.Settings:
     is_simulated = self._config.launch.runtime == 'virtual'
@@ -119,6 +136,9 @@ def _answer(args: flags.FlagValues) -> tuple[_Question, str]:
   run = question.resolve({})
   if run.launch.runtime == 'virtual':
     _refuse_budget(args, 'a run in virtual time', 'plan the real run')
+  if not _has_known_length(run):
+    got = 'data.epochs of data whose size is unknown'
+    _refuse_budget(args, got, _FOR_A_LENGTH, ('price', 'hours'))
   if is_asked and not estimate.traced_plan(run).step_s:
     _refuse_budget(
       args, 'an unknown step time', 'add --topology, such as h100:1'
@@ -158,6 +178,9 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   if totals and totals.is_link_bound and 'sync.period' not in question.given:
     fits = False
   command = question.command(found) if fits and not is_tpu else None
+  lacks_length = totals is not None and not _has_known_length(run)
+  if lacks_length:
+    totals = None
   if args.json:
     further = {'totals': totals and totals._asdict(), 'command': command}
     print(report.as_json(plan, compiled, leaner, **further))  # noqa: T201
@@ -165,6 +188,8 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   lines = [*report.lines(plan, compiled, leaner)]
   if totals:
     lines += ['', *proposal.lines(found, question.link, args.price)]
+  if lacks_length:
+    lines += ['', f'for the time and cost of data.epochs, {_FOR_A_LENGTH}']
   if totals and args.hours:
     verdict = (
       'finishes' if totals.seconds <= 3600 * args.hours else 'DOES NOT FINISH'

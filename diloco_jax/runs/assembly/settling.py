@@ -55,8 +55,20 @@ def settled(
     and not warm_start.is_from_run(run)
   ):
     run = _with_rows(run, task)
+  return with_epochs(run, workdir, task, has_islands=has_islands)
+
+
+def with_epochs(
+  run: RunConfig,
+  workdir: pathlib.Path | None = None,
+  task: Task | None = None,
+  *,
+  has_islands: bool = True,
+) -> RunConfig:
+  """Returns `run` with the steps of its `data.epochs`; see `settled`."""
   if not getattr(run.data, 'epochs', 0):
     return run
+  is_new = workdir is None or not RunDir(workdir).config.exists()
   made = task or assembly.make_task(run)
   is_counted = (resume.resumed(run, workdir) if workdir else run).counts_epochs
   try:
