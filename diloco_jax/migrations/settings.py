@@ -58,6 +58,7 @@ ADDED: Mapping[str, Value] = {
   'lora.tokens': 'auto', 'lora.adapter': '', 'method': '',
   'method_overrides': '', 'chaos_speedup': 0.0, 'sync.upload_filter': '',
   'inner.shared_noise': False, 'first_islands': 0, 'launch.stand_in_for': '',
+  'inner.fp8': False,
 }  # fmt: skip
 
 # The last value of `sync.revision` in each of these versions.

@@ -11,6 +11,7 @@ from flax import nnx
 import jax
 import jax.numpy as jnp
 
+from diloco_jax.models import fp8
 from diloco_jax.models.options import LORA_SUFFIX
 from diloco_jax.models.options import ROWS_SUFFIX
 from diloco_jax.models.options import LoraOptions
@@ -38,7 +39,7 @@ def attach(
 
 def project(module: nnx.Module, name: str, x: jax.Array) -> jax.Array:
   """Multiplies by a module's matrix, and by its adapter if it has one."""
-  y: jax.Array = x @ getattr(module, name)[...].astype(x.dtype)
+  y = fp8.matmul(x, getattr(module, name)[...])
   adapter = getattr(module, name + LORA_SUFFIX, None)
   if adapter is None:
     return y

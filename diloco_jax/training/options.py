@@ -122,6 +122,11 @@ class InnerOptions:
   bf16: bool = setting(
     False, 'Multiply in bfloat16; parameters stay in float32.'
   )
+  fp8: bool = setting(
+    False,
+    "Multiply the built-in transformer's projections in FP8 during training.",
+    scope=ISLAND,
+  )
   rewarm: int = setting(
     0,
     'Warm-up steps of an island that joins without optimizer state. With 0, '

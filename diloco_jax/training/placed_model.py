@@ -19,6 +19,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.training import frozen as frozen_lib
 from diloco_jax.training import loss_scaling
 from diloco_jax.training import microbatches
+from diloco_jax.training import precision
 from diloco_jax.training import sharding
 from diloco_jax.training import validation
 from diloco_jax.training.inner_optimizer import InnerOptions
@@ -257,7 +258,10 @@ class PlacedModel:
         params,
       )
       params = frozen_lib.join(params, frozen)
-    with frozen_lib.tracing(has_loaded_state=self._has_loaded_state):
+    with (
+      frozen_lib.tracing(has_loaded_state=self._has_loaded_state),
+      precision.fp8(self.task, self.mesh, enabled=train and self._inner.fp8),
+    ):
       if getattr(self.task, 'places_itself', False):
         with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
           made = self.task.loss(params, state, batch, key, train)

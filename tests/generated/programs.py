@@ -363,6 +363,8 @@ def _own_method(seed, settings):
 
 
 def _precision(seed, settings):
+  if 'model.width' in settings:  # Only the language models have a transformer.
+    return {'inner.fp8': True} if _Dice('fp8', seed).maybe(0.5) else {}
   can_change = settings.get('inner.optimizer') == 'muon'
   is_drawn = can_change and _Dice('precision', seed).maybe(0.5)
   return {'inner.muon_bf16': True} if is_drawn else {}

@@ -98,7 +98,7 @@ CASES = {
     'model.mlp_ratio': 2.0, 'model.tie_embeddings': True, 'model.qk_norm': True,
     'model.rope_theta': 1e4, 'model.experts': 4, 'model.kv_heads': 1,
     'model.head_size': 4, 'model.mlp_size': 8, 'model.norm_eps': 0.1,
-    'model.init_std': 0.02, 'inner.decay_all': True,
+    'model.init_std': 0.02, 'inner.decay_all': True, 'inner.fp8': True,
     'model.embedding_scale': 3.0, 'model.qkv_bias': True,
     'model.output_bias': True, 'model.nope_interval': 2,
     'model.gemma_layers': True, 'model.window': 4, 'model.query_size': 2.0,

@@ -55,6 +55,7 @@ _ALWAYS_USED = (
   'outer.restart_every',
   'inner.accumulate',
   'inner.bf16',
+  'inner.fp8',
   'inner.rewarm',
   'inner.relative_state',
   'inner.shared_noise',
