@@ -1,6 +1,6 @@
 """Checks and measures the package on one GPU.
 
-.ci/gpu                       Lists the parts and jobs that have no rows yet.
+.ci/gpu                       Prints the next calls to make, the most valuable first.
 .ci/gpu steps islands         Runs these parts, and records their rows.
 .ci/gpu step-1b-muon          Runs a single job.
 .ci/gpu study --trace=FILE    Continues the comparison of methods.
@@ -15,9 +15,11 @@ import os
 import pathlib
 import sys
 import tempfile
+import time
 
 from diloco_jax.telemetry.jsonl import Row
 from experiments import results
+from experiments.benchmarks.gpu import calls
 from experiments.benchmarks.gpu import models
 from experiments.benchmarks.gpu import parts
 from experiments.benchmarks.gpu import rows
@@ -39,7 +41,7 @@ def _parser() -> argparse.ArgumentParser:
   add('names', nargs='*', metavar='PART', help='a part or a job')
   add('--toy', action='store_true', help='rehearse at toy size on a CPU')
   add('--out', type=pathlib.Path, default='runs/gpu', help='for logs and rows')
-  add('--limit_s', type=float, default=330, help='the most seconds of a part')
+  add('--limit_s', type=float, default=540, help='the most seconds of a call')
   add('--commit', default=results.commit(), help='for a copy without git')
   add('--trace', type=pathlib.Path, help="the study's trace of spot machines")
   add('--record', type=pathlib.Path, help='a rows.jsonl to record')
@@ -53,9 +55,10 @@ def _selected(names: Sequence[str], is_toy: bool) -> dict[str, list[parts.Job]]:
     raise ValueError(f'{min(unknown)} is neither a part nor a job; see --help')
   selected = {}
   for part, jobs in parts.PARTS.items():
-    own = [x for x in jobs if part in names or x.name in names]
+    own = [x for x in jobs if x in parts.named(names)]
     if is_toy:
-      own = list(dict.fromkeys(x._replace(size=models.TOY) for x in own))
+      toys = (x._replace(size=models.TOY) for x in own)
+      own = list({x.name: x for x in toys}.values())
     if own:
       selected[part] = own
   if parts.STUDY in names:
@@ -64,10 +67,12 @@ def _selected(names: Sequence[str], is_toy: bool) -> dict[str, list[parts.Job]]:
 
 
 def _study(
-  args: argparse.Namespace, scratch: pathlib.Path, found: Sequence[Row]
+  args: argparse.Namespace,
+  scratch: pathlib.Path,
+  found: Sequence[Row],
+  deadline: float,
 ) -> Iterator[runner.Outcome]:
   """Runs trials until none is left, while the caller adds their rows to `found`."""
-  os.environ[trials.CORPUS_VARIABLE] = str(args.out.resolve() / 'corpus')
   if args.trace:
     os.environ[trials.TRACE_VARIABLE] = str(args.trace.resolve())
 
@@ -76,7 +81,7 @@ def _study(
       return parts.study([], models.TOY)[:1]
     return parts.study([*rows.read(rows.RECORDED), *found])
 
-  return runner.run_as_wanted(wanted, args.out.resolve(), scratch, args.limit_s)
+  return runner.run_as_wanted(wanted, args.out.resolve(), scratch, deadline)
 
 
 def _show(outcome: runner.Outcome) -> None:
@@ -102,7 +107,7 @@ def main() -> int:
   except (OSError, ValueError) as error:
     parser.error(str(error))
   if not selected:
-    print(*rows.coverage(), sep='\n')
+    print(*calls.next_calls(rows.read(rows.RECORDED), args.limit_s), sep='\n')
     return 0
   if args.toy:
     os.environ['JAX_PLATFORMS'] = 'cpu'
@@ -111,12 +116,13 @@ def main() -> int:
     os.environ.setdefault('TORCHDYNAMO_DISABLE', '1')
   args.out.mkdir(parents=True, exist_ok=True)
   found: list[Row] = []
+  deadline = time.monotonic() + args.limit_s
   with tempfile.TemporaryDirectory() as scratch:
     for part, jobs in selected.items():
       folder = pathlib.Path(scratch)
-      outcomes = runner.run(jobs, args.out.resolve(), folder, args.limit_s)
+      outcomes = runner.run(jobs, args.out.resolve(), folder, deadline)
       if part == parts.STUDY:
-        outcomes = _study(args, folder, found)
+        outcomes = _study(args, folder, found, deadline)
       for outcome in outcomes:
         _show(outcome)
         row = {'part': part, 'job': outcome.job.name, 'status': outcome.status}
@@ -126,7 +132,10 @@ def main() -> int:
         found.append(row)
   if not args.toy:
     rows.record(found)
-  return int(any(x['status'] != runner.OK for x in found))
+  wanted = {x.name for jobs in selected.values() for x in jobs}
+  if unstarted := sorted(wanted - {x['job'] for x in found}):
+    print(f'No time was left for {" ".join(unstarted)}.')
+  return int(bool(unstarted) or any(x['status'] != runner.OK for x in found))
 
 
 if __name__ == '__main__':

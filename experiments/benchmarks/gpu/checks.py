@@ -15,6 +15,7 @@ import diloco_jax
 from diloco_jax.config.builtin import pretrain_tiny
 from experiments import check_quickstart
 from experiments.benchmarks.gpu import job
+from experiments.benchmarks.gpu import launcher
 from experiments.benchmarks.gpu import models
 
 Figures = dict[str, object]
@@ -34,19 +35,13 @@ RUNS: dict[str, tuple[str, str, str]] = {
 _TOY_SETTINGS = 'islands=2 metrics.final_eval_tokens=64 data.batch=2'
 
 
-def _command(*words: str) -> str:
-  """Runs a subcommand, and returns its standard output."""
-  command = [sys.executable, '-m', 'diloco_jax', *words]
-  output = subprocess.check_output(command, text=True)
-  print(output)
-  return output
-
-
 def _trained(config: str, settings: str) -> tuple[pathlib.Path, float]:
   """Returns the directory of a complete run, and its held-out loss."""
   workdir = job.folder() / 'run'
   flags = [f'--config.{x}' for x in settings.split()]
-  _command('train', f'--config={config}', f'--workdir={workdir}', *flags)
+  launcher.command(
+    'train', f'--config={config}', f'--workdir={workdir}', *flags
+  )
   summary = json.loads((workdir / 'summary.json').read_text())
   assert summary['status'] == 'ok' and summary['merges'], summary['status']
   assert math.isfinite(summary['eval_loss'])
@@ -104,11 +99,11 @@ def model_commands(is_toy: bool) -> Figures:
     f' metrics.final_eval_tokens={tokens}',
   )
   where = f'--workdir={workdir}'
-  printed = _command('evaluate', where, f'--tokens={tokens}').split()
+  printed = launcher.command('evaluate', where, f'--tokens={tokens}').split()
   evaluated = float(printed[printed.index('loss:') + 1])
   assert math.isclose(evaluated, loss, abs_tol=3e-4), (evaluated, loss)
-  assert _command('sample', where, '--prompt=def ').startswith('def ')
-  _command('export', where, f'--out={job.folder() / "exported"}')
+  assert launcher.command('sample', where, '--prompt=def ').startswith('def ')
+  launcher.command('export', where, f'--out={job.folder() / "exported"}')
   assert any((job.folder() / 'exported').glob('*.safetensors'))
   return {'eval_loss': loss}
 

@@ -21,6 +21,7 @@ from experiments.benchmarks.gpu import models
 
 RESULT = 'RESULT '  # It begins the line of a job's log that has its figures.
 LOCK_VARIABLE = 'GPU_LOCK'  # The file descriptor that the job has inherited.
+CORPUS_VARIABLE = 'GPU_CORPUS'  # The folder in which jobs share token folders.
 _KERNELS_SHOWN = 24
 
 

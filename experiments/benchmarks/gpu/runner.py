@@ -42,6 +42,7 @@ class _Process:
     self._folder = tempfile.mkdtemp(dir=scratch)
     self._began = time.monotonic()
     environment = os.environ | {'TMPDIR': self._folder, 'PYTHONUNBUFFERED': '1'}
+    environment.setdefault(job_lib.CORPUS_VARIABLE, str(logs / 'corpus'))
     environment.setdefault('JAX_COMPILATION_CACHE_DIR', str(scratch / 'jax'))
     environment.setdefault('TORCHINDUCTOR_CACHE_DIR', str(scratch / 'torch'))
     # The jobs that start together already use all cores.
@@ -82,12 +83,19 @@ class _Process:
 
 
 def run(
-  jobs: Sequence[Job], logs: pathlib.Path, scratch: pathlib.Path, limit_s: float
+  jobs: Sequence[Job],
+  logs: pathlib.Path,
+  scratch: pathlib.Path,
+  deadline: float,
 ) -> Iterator[Outcome]:
-  """Yields the outcome of each job. Those that need not be alone start together."""
-  deadline = time.monotonic() + limit_s
+  """Yields the outcome of each job. Those that need not be alone start together.
+
+  The deadline is on the monotonic clock. No job starts after it.
+  """
   together = [x for x in jobs if not x.is_alone]
   for group in (*([x] for x in jobs if x.is_alone), together):
+    if time.monotonic() > deadline:
+      return
     running = [_Process(x, logs, scratch) for x in group]
     try:
       while running:
@@ -105,13 +113,12 @@ def run_as_wanted(
   wanted: Callable[[], Sequence[Job]],
   logs: pathlib.Path,
   scratch: pathlib.Path,
-  limit_s: float,
+  deadline: float,
 ) -> Iterator[Outcome]:
   """Like `run`, for untimed jobs that depend on the results of earlier ones.
 
   A job that is still running at the deadline has no outcome, and stays wanted.
   """
-  deadline = time.monotonic() + limit_s
   started: set[Job] = set()
   running: list[_Process] = []
   try:

@@ -1,6 +1,8 @@
 """Times the package's inner step, without data, exchange or logs."""
 
+from concurrent import futures
 import functools
+import multiprocessing
 import sys
 import time
 
@@ -16,6 +18,7 @@ from experiments.benchmarks.gpu import models
 
 VARIANTS: dict[str, dict[str, object]] = {
   'adamw': {},
+  'fp8': {'inner.fp8': True},
   'muon': {'inner.optimizer': 'muon'},
   'documents': {
     'data.mask_documents': True,
@@ -64,6 +67,19 @@ class BareStep:
     if not np.isfinite(self.loss):
       raise FloatingPointError('the step was skipped, so its time is wrong')
     return self.tokens / seconds
+
+
+def _measure(name: str, settings: dict[str, object]) -> float:
+  model = models.MODELS[name]
+  run = config_lib.resolve(model.config(settings))
+  return BareStep(model, run).tokens_per_s()
+
+
+def measure_apart(name: str, settings: dict[str, object]) -> float:
+  """Returns the bare step's tokens per second, from a process that frees the GPU."""
+  context = multiprocessing.get_context('spawn')
+  with futures.ProcessPoolExecutor(1, context) as pool:
+    return pool.submit(_measure, name, settings).result()
 
 
 def print_kernels(step: BareStep) -> None:

@@ -19,7 +19,7 @@ METHODS = (
   'parallel_adamw',
 )
 FIXED, SPOT = 'fixed', 'spot'
-CORPUS_VARIABLE, TRACE_VARIABLE = 'GPU_CORPUS', 'GPU_TRACE'
+TRACE_VARIABLE = 'GPU_TRACE'
 POWER_MAX = 5
 
 
