@@ -57,7 +57,11 @@ def _write_corpora():
 
 
 def new_settings(program):
-  return program.get('new', {})
+  """The release has no FP8, so its losses are the reference for those with FP8."""
+  new = dict(program.get('new', {}))
+  if releases.is_unpacked():
+    new.pop('inner.fp8', None)
+  return new
 
 
 def _task_factory(program):
