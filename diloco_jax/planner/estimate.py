@@ -259,6 +259,8 @@ def _speed(
     if run.mesh.topology == f'{MEASURED_GPU}:1' and is_like_benchmark:
       step_s = _MEASURED_OVERHEAD_S + at_peak_s / _MEASURED_UTILISATION
       source = 'by the speeds that were measured on this GPU'
+    if run.inner.fp8:
+      source += ' in bfloat16, without any gain from FP8'
   # In virtual time, the floor is simulated and takes no time.
   floor_s = run.launch.step_floor_ms / 1000
   if run.launch.runtime != 'virtual' and floor_s > (step_s or 0):

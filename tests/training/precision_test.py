@@ -137,10 +137,20 @@ def test_an_accelerator_without_fp8_units_is_refused():
     settings = FP8 | {'mesh.topology': topology}
     return estimate.traced_plan(config_lib.resolve(configured(settings)))
 
-  assert plan('l4:1').step_s
+  assert 'without any gain from FP8' in plan('l4:1').speed_source
   for topology in 'a100:1', 'v5e:1x1':
     with pytest.raises(UserError, match=r'inner.fp8.*compute capability 8.9'):
       plan(topology)
+
+
+@pytest.mark.integration
+def test_plan_counts_the_smaller_activations():
+  def activations(settings):
+    settings = settings | {'inner.bf16': True, 'mesh.topology': 'h100:1'}
+    run = config_lib.resolve(configured(settings | {'data.batch': 256}))
+    return estimate.traced_plan(run).activations
+
+  assert activations(FP8) < activations({})
 
 
 def call_companion(*words):
