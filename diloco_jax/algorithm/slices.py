@@ -77,16 +77,18 @@ class Slice(NamedTuple):
 
   def _window(
     self, starts: jax.Array
-  ) -> tuple[Shape, list[jax.Array], list[int]]:
-    """Returns the reshape of `_view`, and the slice's corner and size in it."""
-    shape, index = self._view()
-    strided = (starts[k] for k, step in enumerate(self.steps) if step > 1)
-    corner = []
-    sizes = []
-    for length, x in zip(shape, index, strict=True):
-      is_whole = isinstance(x, slice)
-      corner.append(jnp.zeros((), starts.dtype) if is_whole else next(strided))
-      sizes.append(length if is_whole else 1)
+  ) -> tuple[list[int], list[jax.Array], list[int]]:
+    """Returns a shape for the tensor, and the slice's corner and size in it.
+
+    Each axis becomes two, of which the second counts within a step.
+    """
+    shape: list[int] = []
+    corner: list[jax.Array] = []
+    sizes: list[int] = []
+    for k, step in enumerate(self.steps):
+      shape += [self.shape[k], step]
+      corner += [jnp.zeros((), starts.dtype), starts[k]]
+      sizes += [self.shape[k], 1]
     return shape, corner, sizes
 
   def sharding(self, of_tensor: Sharding) -> Sharding:

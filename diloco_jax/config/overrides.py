@@ -162,6 +162,11 @@ def check_island(flat: schema.Flat, batch: int) -> list[Problem]:
     batch: sequences a step on one island.
   """
   problems = []
+  if flat['inner.fp8'] and flat['task'] == tasks.CONNECT:
+    got = 'True, for your own training loops'
+    problems.append(
+      Problem('inner.fp8', got, '', 'choose the precision in the loop')
+    )
   axes = ('data', 'fsdp', 'tensor', 'expert')
   sizes = {axis: flat[f'mesh.{axis}'] for axis in axes}
   problems += [

@@ -97,7 +97,7 @@ def finishes(
   return budget.totals(run, plan, link).seconds <= 3600 * hours
 
 
-def lines(
+def totals_lines(
   proposal: Proposal, link: links_lib.Links | None, price: float | None
 ) -> Iterator[str]:
   """Yields the totals of a proposal that has a step time."""
@@ -112,6 +112,14 @@ def lines(
     f'  traffic: {count(totals.bytes_up, "B")} from the islands to the syncer,'
     f' and {count(totals.bytes_down, "B")} back'
   )
+
+
+def exchange_lines(
+  proposal: Proposal, link: links_lib.Links | None
+) -> Iterator[str]:
+  """Yields what the exchange of a proposal with a step time needs."""
+  run, _, plan, _ = proposal
+  totals = budget.totals(run, plan, link)
   if link is not None:
     verdict = 'fit your link'
     if totals.is_link_bound:

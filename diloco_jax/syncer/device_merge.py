@@ -232,6 +232,7 @@ class OnDevice(combining.Combiner):
       for own in deltas
     ]
     gathered: list[A.Encoded] = replicas
+    # A contribution's measurements lie on the same devices as its arrays.
     if any(
       x.measured.addressable_data(0).device != self._device for x in deltas
     ):

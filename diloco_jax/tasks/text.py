@@ -1,7 +1,6 @@
 """What tasks on text share: a transformer, its data, its place on a mesh."""
 
 from collections.abc import Callable, Iterator
-import contextlib
 import copy
 import dataclasses
 from typing import Any
@@ -23,7 +22,6 @@ from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.models import attention
-from diloco_jax.models import fp8
 from diloco_jax.models import kernel_check
 from diloco_jax.models import lora as lora_lib
 from diloco_jax.models import transformer
@@ -91,11 +89,6 @@ class TextTask:
       return jnp.dtype(params['embed'].dtype)
     owner, name = self.lora.paths[0].split('/')
     return jnp.dtype(params['layers']['0'][owner][name + LORA_SUFFIX].dtype)
-
-  def in_fp8(self) -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which the projections are multiplied in FP8."""
-    context: contextlib.AbstractContextManager[None] = fp8.enabled(True)
-    return context
 
   def module(self, params: Any) -> transformer.Transformer:
     """The Flax module with these parameters in it."""

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from diloco_jax.pytrees import PyTree
+from diloco_jax.training import precision
 
 _FIRST = 2.0**15  # The largest power of two that a float16 loss can receive.
 _FACTOR = 2.0**8
@@ -37,13 +38,6 @@ _NONLINEAR = frozenset(
 Backward = Callable[[jax.Array], PyTree]
 
 
-def _has_float16(jaxpr: core.Jaxpr) -> bool:
-  values = (x for equation in jaxpr.eqns for x in equation.outvars)
-  return any(
-    getattr(x.aval, 'dtype', None) == jnp.float16 for x in values
-  ) or any(map(_has_float16, core.subjaxprs(jaxpr)))
-
-
 def _dependent(jaxpr: core.Jaxpr, inputs: Sequence[bool]) -> Iterator[str]:
   """Yields the primitives that receive a value which depends on the marked inputs."""
   marked = {id(x) for x, mark in zip(jaxpr.invars, inputs, strict=True) if mark}
@@ -63,7 +57,7 @@ def is_needed(backward: Backward) -> bool:
   It may not if a custom gradient clips, normalizes or rounds what it receives.
   """
   jaxpr = jax.make_jaxpr(backward)(jnp.float32(1)).jaxpr
-  return _has_float16(jaxpr) and _NONLINEAR.isdisjoint(
+  return precision.has_dtype(jaxpr, jnp.float16) and _NONLINEAR.isdisjoint(
     _dependent(jaxpr, [True])
   )
 

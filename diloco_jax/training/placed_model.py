@@ -191,6 +191,8 @@ class PlacedModel:
       def forward(x: PyTree) -> tuple[jax.Array, PyTree]:
         return self._train_loss(x, state, part, key, frozen)
 
+      if self._inner.fp8:
+        precision.check_uses_fp8(jax.make_jaxpr(forward)(params).jaxpr)
       loss, pullback, (new, metrics) = jax.vjp(forward, params, has_aux=True)
       grads = self._backward(lambda scale: pullback(scale)[0], params)
       return (grads, loss, metrics), new
@@ -260,7 +262,7 @@ class PlacedModel:
       params = frozen_lib.join(params, frozen)
     with (
       frozen_lib.tracing(has_loaded_state=self._has_loaded_state),
-      precision.fp8(self.task, self.mesh, enabled=train and self._inner.fp8),
+      precision.products(self.mesh, in_fp8=train and self._inner.fp8),
     ):
       if getattr(self.task, 'places_itself', False):
         with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):

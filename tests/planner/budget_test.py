@@ -139,6 +139,10 @@ def test_epochs_are_counted_in_a_token_folder_and_never_guessed(plan, tmp_path):
   assert 'output of `tokenize`' in plan(*flags, raw)
   assert plan(*flags, raw, '--json')['totals'] is None
   assert 'size is unknown' in plan(*flags, raw, '--hours=1')
+  elsewhere = '--config.launch.unequal=1.data.path=/on/another/machine'
+  assert 'the syncer needs' in plan(
+    *flags, f'--config.data.path={tokens}', elsewhere
+  )
   found = plan(*flags, f'--config.data.path={tokens}', '--json')
   trained = found['steps'] * found['islands'] * found['step_tokens']
   assert trained == pytest.approx(2 * text.stat().st_size, rel=0.1)

@@ -18,6 +18,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.planner import estimate
 from diloco_jax.planner import gpu_compiler
 from diloco_jax.runs import assembly
+from diloco_jax.tasks.language_model import LanguageModelTask
 from diloco_jax.training import utilization
 from tests import companions
 
@@ -118,17 +119,20 @@ def test_a_run_resumes_with_and_without_it(tmp_path):
   assert losses[0] > losses[1] > losses[2]
 
 
-def test_a_task_without_the_transformer_is_refused():
-  class Linear:
-    def init(self, key):
-      return {'w': np.ones(17, np.float32)}, {}
-
+def test_a_loss_without_the_transformer_is_refused():
+  class Bigrams(LanguageModelTask):
     def loss(self, params, state, batch, key, train):
-      return (batch['tokens'] @ params['w']).mean(), (state, {})
+      return params['embed'][batch['tokens']].mean(), (state, {})
 
-  trainer = assembly.make_trainer(config_lib.resolve(configured(FP8)), Linear())
+  run = config_lib.resolve(configured(FP8))
+  trainer = assembly.make_trainer(run, Bigrams(run.model, run.data, 0))
   with pytest.raises(UserError, match=r'inner.fp8.*built-in transformer'):
     trainer.compile(BATCH)
+
+
+def test_an_own_loop_is_refused():
+  with pytest.raises(UserError, match=r'inner.fp8.*own training loops'):
+    config_lib.resolve(configured(FP8 | {'task': 'connect'}))
 
 
 @pytest.mark.integration

@@ -15,6 +15,7 @@ from diloco_jax.cli import usage
 from diloco_jax.config import builtin
 from diloco_jax.config import files
 from diloco_jax.config import method as method_lib
+from diloco_jax.config import overrides
 from diloco_jax.config import pretraining
 from diloco_jax.config import task_args
 from diloco_jax.config import tasks
@@ -33,7 +34,7 @@ from diloco_jax.telemetry import logs
 from diloco_jax.training import topologies
 
 _BUDGET_FLAGS = ('link_mbps', 'price', 'hours')
-_FOR_A_LENGTH = 'set data.path to the output of `tokenize`, or set steps'
+_FOR_A_LENGTH = 'set data.path to the output of `tokenize`, or use steps in place of data.epochs'
 _SIZED = 'pretrain'  # The config that takes a size.
 
 
@@ -47,13 +48,17 @@ def _refuse_budget(
     raise UserError([Problem(', '.join(named), got, '', fix)])
 
 
-def _has_known_length(run: RunConfig) -> bool:
-  """Returns whether the steps can be counted without reading a corpus."""
+def _with_length(run: RunConfig) -> RunConfig | None:
+  """Returns the run with its steps, or None if only its corpus could tell them."""
   if not getattr(run.data, 'epochs', 0):
-    return True
+    return run
   from diloco_jax.data.text.token_cache import prepared
 
-  return prepared.stored(run.data.path) is not None
+  paths = [getattr(x.data, 'path', '') for x in overrides.of_workers(run)]
+  with contextlib.suppress(UserError):  # The tokens may be on other machines.
+    if all(path and prepared.stored(path) for path in paths):
+      return settling.with_epochs(run)
+  return None
 
 
 class _Question:
@@ -73,6 +78,9 @@ class _Question:
     if args.topology is not None:
       self._config.mesh.topology = args.topology
     self.fitted: dict[str, int] = {}
+    self.has_length = (
+      True  # It is false if the steps of `data.epochs` are unknown.
+    )
     run = self.resolve({})
     self.fitted = retargeting.for_plan(run, self.own_topology, self.given)
     self.link = budget.link_of(run, args.link_mbps)
@@ -83,7 +91,9 @@ class _Question:
     run = config_lib.resolve(
       config, flags={*self.given, *changes}, async_mode=self._args.async_mode
     )
-    return settling.with_epochs(run) if _has_known_length(run) else run
+    counted = _with_length(run)
+    self.has_length = counted is not None
+    return counted or run
 
   def for_link(self) -> proposal.Settings:
     is_simulated = self._config.launch.runtime == 'virtual'
@@ -136,7 +146,7 @@ def _answer(args: flags.FlagValues) -> tuple[_Question, str]:
   run = question.resolve({})
   if run.launch.runtime == 'virtual':
     _refuse_budget(args, 'a run in virtual time', 'plan the real run')
-  if not _has_known_length(run):
+  if not question.has_length:
     got = 'data.epochs of data whose size is unknown'
     _refuse_budget(args, got, _FOR_A_LENGTH, ('price', 'hours'))
   if is_asked and not estimate.traced_plan(run).step_s:
@@ -178,18 +188,22 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
   if totals and totals.is_link_bound and 'sync.period' not in question.given:
     fits = False
   command = question.command(found) if fits and not is_tpu else None
-  lacks_length = totals is not None and not _has_known_length(run)
-  if lacks_length:
-    totals = None
   if args.json:
-    further = {'totals': totals and totals._asdict(), 'command': command}
+    known = totals._asdict() if totals and question.has_length else None
+    further = {'totals': known, 'command': command}
     print(report.as_json(plan, compiled, leaner, **further))  # noqa: T201
     return int(not fits)
   lines = [*report.lines(plan, compiled, leaner)]
+  if totals and question.has_length:
+    lines += ['', *proposal.totals_lines(found, question.link, args.price)]
+  elif totals:
+    lines += [
+      '',
+      f'the length of the run is unknown, and the figures above assume {run.steps} steps',
+      f'  to count its time and cost, {_FOR_A_LENGTH}',
+    ]
   if totals:
-    lines += ['', *proposal.lines(found, question.link, args.price)]
-  if lacks_length:
-    lines += ['', f'for the time and cost of data.epochs, {_FOR_A_LENGTH}']
+    lines += proposal.exchange_lines(found, question.link)
   if totals and args.hours:
     verdict = (
       'finishes' if totals.seconds <= 3600 * args.hours else 'DOES NOT FINISH'

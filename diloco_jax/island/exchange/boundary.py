@@ -24,8 +24,8 @@ from diloco_jax.island.exchange.programs import NEW
 from diloco_jax.island.exchange.programs import RULE
 from diloco_jax.island.exchange.programs import Group
 from diloco_jax.island.exchange.programs import Groups
-from diloco_jax.island.exchange.views import Arrays
 from diloco_jax.island.exchange.views import Location
+from diloco_jax.island.exchange.views import Starts
 from diloco_jax.pytrees import PyTree
 from diloco_jax.training import sharding
 
@@ -57,7 +57,6 @@ class Boundary:
     design: The rule and the codecs.
     offloads: Whether anchors and states wait in pinned host memory. It may be turned on
       at any time, and differ between the processes.
-    value_shardings: How each fragment's values lie in the parameters, by name.
   """
 
   def __init__(
@@ -73,13 +72,10 @@ class Boundary:
     self._locations = [
       Location(partition, p, shardings) for p in range(len(partition.sizes))
     ]
-    self.value_shardings = [
-      partition.take(shardings, p) for p in range(len(partition.sizes))
-    ]
     self._programs: dict[int, list[programs.Programs]] = {}
     self._first = jax.tree.leaves(shardings)[0]
     self._indices: dict[int, jax.Array] = {}
-    self._placed_starts: dict[int, Arrays] = {}
+    self._placed_starts: dict[int, Starts] = {}
 
   def programs_of(self, island: int = 0) -> list[programs.Programs]:
     """Returns those of each fragment. Only an upload filter makes islands differ."""
@@ -106,6 +102,12 @@ class Boundary:
       lambda: programs.replicated(self._first), found
     )
 
+  def value_shardings(self, fragment: int) -> dict[str, jax.sharding.Sharding]:
+    """Returns how a fragment's values lie in the parameters, by name."""
+    location = self._locations[fragment]
+    shardings = [x.sharding for x in location.view.values]
+    return dict(zip(location.names, shardings, strict=True))
+
   def hold(self, fragment: int, values: Mapping[str, PyTree]) -> Group:
     """Places a group of the host, and waits so that no step has to."""
     where = self.shardings(fragment)
@@ -124,14 +126,14 @@ class Boundary:
       self._indices[island] = moving.place(np.array(island, np.int32), where)
     return self._indices[island]
 
-  def _starts(self, fragment: int) -> Arrays:
+  def _starts(self, fragment: int) -> Starts:
     """Returns the starts of a fragment's slices, which also cross only once."""
     if fragment not in self._placed_starts:
       where = programs.replicated(self._first)
       starts = self._locations[fragment].starts
-      self._placed_starts[fragment] = tuple(
-        moving.place(x, where) for x in starts
-      )
+      self._placed_starts[fragment] = {
+        k: moving.place(x, where) for k, x in starts.items()
+      }
     return self._placed_starts[fragment]
 
   def _settled(self, results: PyTree) -> PyTree:
@@ -239,9 +241,11 @@ class Boundary:
     }
 
   def warm_up(self, params: PyTree, island: int = 0) -> None:
-    """Compiles the programs of a period, without allocating anything."""
+    """Compiles the programs of a period, without running the exchange."""
     if self._loop is not None:
-      self._loop.inward(params)  # This compiles the loop's conversions.
+      params = self._loop.inward(params)
+    for location in self._locations:
+      location.warm_up(params)
     fragment_of = {own: p for p, own in enumerate(self.programs_of(island))}
     for own, p in fragment_of.items():
       for lowered in own.lowered(

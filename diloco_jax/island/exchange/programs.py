@@ -30,6 +30,7 @@ from diloco_jax.algorithm.uploads import Uploads
 from diloco_jax.island.exchange.views import Arrays
 from diloco_jax.island.exchange.views import Local
 from diloco_jax.island.exchange.views import Location
+from diloco_jax.island.exchange.views import Starts
 from diloco_jax.island.exchange.views import View
 from diloco_jax.protocol.settings import OVERWRITE
 from diloco_jax.protocol.settings import REBASE
@@ -256,7 +257,7 @@ class Programs:
     return {kind: group(kind, x.values()) for kind, x in found.items()}
 
   def _send(
-    self, local: Local, starts: Arrays, given: Groups, island: jax.Array
+    self, local: Local, starts: Starts, given: Groups, island: jax.Array
   ) -> Groups:
     values = self._view.read(local, starts)
     where = tuple(self._where[NEW].values())
@@ -295,7 +296,7 @@ class Programs:
       ),
     )
 
-  def _repeat(self, local: Local, starts: Arrays, anchor: Group) -> Group:
+  def _repeat(self, local: Local, starts: Starts, anchor: Group) -> Group:
     values = self._view.read(local, starts)
     base = self._tensors(anchor)
     delta = exchange.pseudo_gradient(base, self._tensors(values))
@@ -305,7 +306,7 @@ class Programs:
     kept = exchange.unsent(*map(self._tensors, (residual, anchor, new)))
     return self._group(RULE, kept)
 
-  def _overwrite(self, split: Arrays, starts: Arrays, new: Group) -> Local:
+  def _overwrite(self, split: Arrays, starts: Starts, new: Group) -> Local:
     values = A.adopt_overwrite(self._view.values, tuple(new.values()))
     # The next step donates its parameters, and the anchor must outlive that.
     return self._view.write(split, starts, jax.tree.map(jnp.copy, values))
@@ -313,7 +314,7 @@ class Programs:
   def _receive(
     self,
     local: Local,
-    starts: Arrays,
+    starts: Starts,
     kept: Group,
     given: Groups,
     island: jax.Array,
@@ -355,7 +356,7 @@ class Programs:
     return () if arithmetic.adopt == OVERWRITE else (RULE,)
 
   def lowered(
-    self, starts: Arrays, *, encodes: bool, offloads: bool
+    self, starts: Starts, *, encodes: bool, offloads: bool
   ) -> Iterator[jax.stages.Lowered]:
     """Yields the programs of a period, in which a broadcast may arrive encoded."""
     shapes, local = self.shapes, self._view.shapes

@@ -1,5 +1,13 @@
-"""Locates a fragment in the parameters, so that its programs can read and replace it."""
+"""Locates a fragment in the parameters, so that its programs can read and replace it.
 
+The programs of the exchange take slices out of their tensors themselves. They get the
+start of each slice as an argument, so that one compilation serves many fragments. That
+needs steps that divide their axes. Any other fragment is sliced by two small programs
+of its own, and the exchange then sees only whole tensors.
+"""
+
+from collections.abc import Mapping
+import functools
 from typing import NamedTuple
 
 import jax
@@ -13,6 +21,9 @@ from diloco_jax.pytrees import PyTree
 
 Device = dict[str, jax.Array]
 Arrays = tuple[jax.Array, ...]
+Starts = Mapping[
+  int, jax.Array
+]  # Of each slice, by its place among the values.
 
 
 class Local(NamedTuple):
@@ -28,24 +39,16 @@ class Local(NamedTuple):
 
 
 class _Cut(NamedTuple):
-  """A slice of the split tensor at `position`.
+  """A slice without its name and its start, and its tensor's place in `Local.split`."""
 
-  Attributes:
-    position: The tensor's place in `Local.split`.
-    elements: The slice, without the tensor's name.
-    is_movable: Whether the programs take the slice's starts as an argument.
-  """
-
-  position: int
   elements: Slice
-  is_movable: bool
+  position: int
 
 
 class View(NamedTuple):
   """How a fragment's values lie in its `Local` tensors.
 
-  Fragments with equal views share their programs. A view therefore has no names, and
-  leaves out where each slice starts.
+  It has no names and no starts, and fragments with equal views share their programs.
 
   Attributes:
     values: The shapes and shardings of the fragment's values, in order of name.
@@ -55,51 +58,112 @@ class View(NamedTuple):
 
   values: tuple[jax.ShapeDtypeStruct, ...]
   cuts: tuple[_Cut | None, ...]
-  split: tuple[jax.ShapeDtypeStruct, ...] = ()
+  split: tuple[jax.ShapeDtypeStruct, ...]
 
   @property
   def shapes(self) -> PyTree:
     """The shapes and shardings of a `Local`."""
     pairs = zip(self.values, self.cuts, strict=True)
-    whole = tuple(x for x, cut in pairs if cut is None)
-    return Local._make([whole, self.split])
+    whole: PyTree = tuple(x for x, cut in pairs if cut is None)
+    split: PyTree = self.split
+    return Local(whole, split)
 
-  def read(self, local: Local, starts: Arrays) -> Arrays:
-    """Returns the fragment's values, given the starts of its movable slices."""
-    whole, moved = iter(local.whole), iter(starts)
+  def read(self, local: Local, starts: Starts) -> Arrays:
+    """Returns the fragment's values."""
+    whole = iter(local.whole)
     values = []
-    for like, cut in zip(self.values, self.cuts, strict=True):
+    for k, cut in enumerate(self.cuts):
       if cut is None:
         values.append(next(whole))
-        continue
-      tensor = local.split[cut.position]
-      if cut.is_movable:
-        value = cut.elements.read_at(tensor, next(moved))
       else:
-        value = cut.elements.read(tensor)
-      values.append(jax.lax.with_sharding_constraint(value, like.sharding))
+        value = cut.elements.read_at(local.split[cut.position], starts[k])
+        sharding = self.values[k].sharding
+        values.append(jax.lax.with_sharding_constraint(value, sharding))
     return tuple(values)
 
-  def write(self, split: Arrays, starts: Arrays, values: Arrays) -> Local:
+  def write(self, split: Arrays, starts: Starts, values: Arrays) -> Local:
     """Returns the tensors that hold these values; the inverse of `read`."""
-    whole, written, moved = [], list(split), iter(starts)
-    for value, cut in zip(values, self.cuts, strict=True):
+    if len(starts) > len(split):
+      # XLA would copy a whole tensor to read one slice after it has written another.
+      split, values = jax.lax.optimization_barrier((split, values))
+    whole = []
+    written = list(split)
+    for k, cut in enumerate(self.cuts):
       if cut is None:
-        whole.append(value)
-        continue
-      tensor = written[cut.position]
-      if cut.is_movable:
-        tensor = cut.elements.write_at(tensor, value, next(moved))
+        whole.append(values[k])
       else:
-        tensor = cut.elements.write(tensor, value)
-      written[cut.position] = tensor
+        written[cut.position] = cut.elements.write_at(
+          written[cut.position], values[k], starts[k]
+        )
     return Local(tuple(whole), tuple(written))
 
 
-def _is_movable(part: Slice, sharding: Sharding) -> bool:
+class _SlicePrograms:
+  """Reads and writes the slices that one fragment has of larger tensors."""
+
+  def __init__(
+    self, slices: Mapping[str, Slice], shardings: Mapping[str, Sharding]
+  ):
+    self.slices = slices
+    self.tensors = sorted({x.tensor for x in slices.values()})
+    of_tensors = {name: shardings[name] for name in self.tensors}
+    of_slices = {
+      name: x.sharding(shardings[x.tensor]) for name, x in slices.items()
+    }
+    self.read = jax.jit(self._read, out_shardings=of_slices)
+    self.write = jax.jit(
+      self._write, out_shardings=of_tensors, donate_argnums=0
+    )
+
+  def _read(self, tensors: Device) -> Device:
+    return {name: x.read(tensors[x.tensor]) for name, x in self.slices.items()}
+
+  def _write(self, tensors: Device, values: Device) -> Device:
+    tensors = dict(tensors)
+    for name, x in self.slices.items():
+      tensors[x.tensor] = x.write(tensors[x.tensor], values[name])
+    return tensors
+
+
+@functools.cache
+def _slice_programs(
+  slices: tuple[tuple[str, Slice], ...],
+  shardings: tuple[tuple[str, Sharding], ...],
+) -> _SlicePrograms:
+  """Shares the compilations between the islands of a process."""
+  return _SlicePrograms(dict(slices), dict(shardings))
+
+
+def _is_regular(part: Slice, sharding: Sharding) -> bool:
   """Returns whether any start selects as many elements, and as many on each device."""
   shard = sharding.shard_shape(part.tensor_shape)
   return all(x % step == 0 for x, step in zip(shard, part.steps, strict=True))
+
+
+def _view(
+  partition: A.Partition,
+  fragment: int,
+  shardings: PyTree,
+  slices: Mapping[str, Slice],
+) -> View:
+  """Returns the view in which only these of the fragment's values are slices."""
+  of_tensors = fragments.by_name(shardings)
+  values = []
+  cuts: list[_Cut | None] = []
+  split: dict[str, jax.ShapeDtypeStruct] = {}
+  for name, sharding in partition.take(shardings, fragment).items():
+    dtype = partition.dtypes[name]
+    shape = partition.shapes[name]
+    values.append(jax.ShapeDtypeStruct(shape, dtype, sharding=sharding))
+    if (part := slices.get(name)) is None:
+      cuts.append(None)
+      continue
+    split[part.tensor] = jax.ShapeDtypeStruct(
+      part.tensor_shape, dtype, sharding=of_tensors[part.tensor]
+    )
+    elements = part._replace(tensor='', starts=(0,) * len(part.starts))
+    cuts.append(_Cut(elements, position=list(split).index(part.tensor)))
+  return View(tuple(values), tuple(cuts), tuple(split.values()))
 
 
 class Location:
@@ -109,62 +173,62 @@ class Location:
     names: The sorted names of the fragment's values.
     tensors: The names of the tensors of which it has all or a slice.
     view: What its programs need to know.
-    starts: The starts of its movable slices.
+    starts: The `Starts` for those programs, on the host.
   """
 
   def __init__(
     self, partition: A.Partition, fragment: int, shardings: PyTree
   ) -> None:
     self.names = partition.names[fragment]
-    where = fragments.by_name(shardings)
-    slices = [partition.slices.get(name) for name in self.names]
-    split = {
-      x.tensor: name for name, x in zip(self.names, slices, strict=True) if x
+    of_tensors = fragments.by_name(shardings)
+    slices = {
+      x: partition.slices[x] for x in self.names if x in partition.slices
     }
-    whole = [name for name in self.names if name not in partition.slices]
-    self.tensors = [*whole, *split]
-    places = {name: k for k, name in enumerate(where)}
-    self._places = [places[name] for name in self.tensors]
-    self._whole_count = len(whole)
-    self.starts: list[np.ndarray] = []
-    cuts: list[_Cut | None] = []
-    for part in slices:
-      if part is None:
-        cuts.append(None)
-        continue
-      is_movable = _is_movable(part, where[part.tensor])
-      elements = part._replace(tensor='')
-      if is_movable:
-        self.starts.append(np.array(part.starts, np.int32))
-        elements = elements._replace(starts=(0,) * len(part.starts))
-      cuts.append(_Cut([*split].index(part.tensor), elements, is_movable))
-    self.view = View(
-      tuple(
-        jax.ShapeDtypeStruct(
-          partition.shapes[name], partition.dtypes[name], sharding=sharding
-        )
-        for name, sharding in partition.take(shardings, fragment).items()
-      ),
-      tuple(cuts),
-      tuple(
-        jax.ShapeDtypeStruct(
-          partition.slices[name].tensor_shape,
-          partition.dtypes[name],
-          sharding=where[tensor],
-        )
-        for tensor, name in split.items()
-      ),
-    )
+    self._split = list(dict.fromkeys(x.tensor for x in slices.values()))
+    self.tensors = [x for x in self.names if x not in slices] + self._split
+    self._places = {name: k for k, name in enumerate(of_tensors)}
+    self._apart: _SlicePrograms | None = None
+    if not all(_is_regular(x, of_tensors[x.tensor]) for x in slices.values()):
+      self._apart = _slice_programs(
+        tuple(slices.items()), tuple(of_tensors.items())
+      )
+      slices, self._split = {}, []
+    self._whole = [x for x in self.names if x not in slices]
+    self.view = _view(partition, fragment, shardings, slices)
+    self.starts = {
+      k: np.array(slices[name].starts, np.int32)
+      for k, name in enumerate(self.names)
+      if name in slices
+    }
 
   def take(self, params: PyTree) -> Local:
-    """Returns the fragment's tensors themselves, without copying them."""
-    leaves = jax.tree.leaves(params)
-    tensors = tuple([leaves[k] for k in self._places])
-    return Local(tensors[: self._whole_count], tensors[self._whole_count :])
+    """Returns the arguments for a program that is dispatched before the next step."""
+    every = jax.tree.leaves(params)
+    leaves = {name: every[self._places[name]] for name in self.tensors}
+    if apart := self._apart:
+      leaves |= apart.read({name: leaves[name] for name in apart.tensors})
+    return Local(
+      tuple([leaves[name] for name in self._whole]),
+      tuple([leaves[name] for name in self._split]),
+    )
 
   def put(self, params: PyTree, local: Local) -> PyTree:
-    """Returns the parameters with the fragment's tensors replaced."""
+    """Returns the parameters with the fragment replaced; split tensors are donated."""
     leaves, structure = jax.tree.flatten(params)
-    for k, tensor in zip(self._places, local.whole + local.split, strict=True):
-      leaves[k] = tensor
+    names = self._whole + self._split
+    new = dict(zip(names, local.whole + local.split, strict=True))
+    if apart := self._apart:
+      tensors = {name: leaves[self._places[name]] for name in apart.tensors}
+      values = {name: new.pop(name) for name in apart.slices}
+      new |= apart.write(tensors, values)
+    for name, tensor in new.items():
+      leaves[self._places[name]] = tensor
     return jax.tree.unflatten(structure, leaves)
+
+  def warm_up(self, params: PyTree) -> None:
+    """Compiles the fragment's own slicing programs, if it has them."""
+    if apart := self._apart:
+      leaves = fragments.by_name(params)
+      tensors = {name: leaves[name] for name in apart.tensors}
+      # Running the second would donate the parameters.
+      apart.write.lower(tensors, apart.read(tensors)).compile()

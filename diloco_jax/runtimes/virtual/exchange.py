@@ -123,7 +123,9 @@ class Resident(Exchange):
     super().__init__(partition, boundary.design.download, boundary)
     # The captures that were dispatched behind the current step, by fragment.
     self._expected: dict[int, Capture] = {}
-    self._shardings = boundary.value_shardings
+    self._shardings = [
+      boundary.value_shardings(x.number) for x in self.fragments
+    ]
 
   def _as_anchor(self, fragment: int, value: PyTree) -> Anchor:
     placed = jax.device_put(dict(value), self._shardings[fragment])

@@ -17,6 +17,7 @@ BY_WORTH = (
   ('checks',),
 )
 _COMPILATION_S = 90  # Jobs that start together share this time.
+_FILLED = 0.9  # The rest of a call's limit is for jobs that take longer.
 
 
 @functools.cache
@@ -38,7 +39,7 @@ def _packed(
   """Divides jobs into calls, and keeps their order."""
   call: list[parts.Job] = []
   for job in jobs:
-    if call and seconds([*call, job]) > limit_s:
+    if call and seconds([*call, job]) > _FILLED * limit_s:
       yield call
       call = []
     call.append(job)

@@ -23,6 +23,7 @@ from diloco_jax.storage.checkpoints import Checkpoints
 from diloco_jax.syncer import inspection
 from diloco_jax.syncer import snapshots
 from diloco_jax.syncer.store import Store
+from diloco_jax.transport.base import Payload
 from tests.island.exchanges import Fragments
 
 SHAPES = {'w': (40, 30), 'b': (30,)}
@@ -139,13 +140,37 @@ class WarmUpTest(absltest.TestCase):
     fragments = Fragments(A.partition(host, 4))
     self.assertLen(set(fragments.devices.boundary.programs_of()), 1)
 
-  def test_slices_that_differ_in_their_start_share_their_programs(self):
-    host = {'layers': {'w': np.ones((8, 16, 32), np.float32)}}
-    partition = A.partition(host, 8, split=True)
-    self.assertLen(partition.slices, 8)
-    shardings = jax.tree.map(lambda x: jnp.asarray(x).sharding, host)
+
+class SlicingTest(parameterized.TestCase):
+  @parameterized.named_parameters(
+    ('one_slice_each', 16, 8), ('several_slices', 16, 3), ('uneven', 13, 4)
+  )
+  def test_each_fragment_sends_and_adopts_its_own_elements(self, layers, count):
+    rng = np.random.default_rng(0)
+    host = {'layers': {'w': rng.standard_normal((layers, 8, 32), np.float32)}}
+    partition = A.partition(host, count, split=True)
+    params = jax.tree.map(jnp.array, host)
+    shardings = jax.tree.map(lambda x: x.sharding, params)
     fragments = Fragments(partition, shardings=shardings)
-    self.assertLen(set(fragments.devices.boundary.programs_of()), 1)
+    anchors = [partition.take(host, p) for p in range(count)]
+    fragments.take_up([jax.tree.map(lambda x: 3 * x, x) for x in anchors])
+    for p, values in enumerate(anchors):
+      fragments.capture(params, p, m.CaptureId(1, p))
+      sent = b''.join(fragments.delta(m.CaptureId(1, p))[0].buffers)
+      wanted = np.concatenate([2 * x.ravel() for x in values.values()])
+      np.testing.assert_allclose(np.frombuffer(sent, np.float32), wanted, 1e-6)
+      theta = jax.tree.map(lambda x: 4 * x, values)
+      payload = Payload('f32', A.to_buffers(A.encode(theta, 'f32')))
+      version, digest = m.Version(1, 1), A.tree_digest(theta)
+      self.assertTrue(
+        fragments.stage(p, version, digest, REBASE, None, payload)
+      )
+      params = fragments.adopt(params, p, version)
+    np.testing.assert_allclose(
+      params['layers']['w'], 2 * host['layers']['w'], 1e-5
+    )
+    shapes = {tuple(x.shape for x in values.values()) for values in anchors}
+    self.assertLen(set(fragments.devices.boundary.programs_of()), len(shapes))
 
 
 class ShardingTest(absltest.TestCase):

@@ -50,7 +50,7 @@ def main():
   for p in range(FRAGMENTS):
     location = views.Location(part, p, shardings)
     view, local = location.view, location.take(params)
-    starts = tuple(location.starts)
+    starts = location.starts
     read = jax.jit(view.read)
     write = jax.jit(
       view.write, out_shardings=jax.tree.map(lambda x: x.sharding, local)

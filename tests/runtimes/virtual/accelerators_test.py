@@ -45,13 +45,13 @@ def _traced(codec, sharding=None):
   )
   island = placed(jnp.int32(0))
   yield own.send.trace(
-    local, (), {x: shapes[x] for x in ('anchor', 'rule', 'codec')}, island
+    local, {}, {x: shapes[x] for x in ('anchor', 'rule', 'codec')}, island
   )
   yield device_merge._combine.trace([encoded] * 8, factors, groups)
   yield exchange._received.trace(tensors, tensors, {}, codec)
   merge = {x: shapes[x] for x in programs.MERGE}
   yield own.receive[True].trace(
-    local, (), shapes['rule'], merge, island, programs.BY_RULE
+    local, {}, shapes['rule'], merge, island, programs.BY_RULE
   )
 
 
@@ -74,6 +74,26 @@ def test_the_gpu_compiler_accepts_the_exchange():
       'int4', jax.sharding.make_single_device_sharding(device)
     ):
       assert traced.lower().compile().memory_analysis().output_size_in_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(
+  not gpu_compiler.is_installed(), reason='needs the extra cuda'
+)
+def test_the_gpu_compiler_copies_no_tensor_for_several_slices_of_it():
+  params = {'layers': {'w': jax.ShapeDtypeStruct((16, 512, 512), jnp.float32)}}
+  partition = A.partition(params, 3, split=True)
+  with gpu_compiler.as_if_on('h100:1'):
+    device = gpu_compiler.devices('h100:1')[0]
+    where = jax.sharding.make_single_device_sharding(device)
+    location = views.Location(partition, 0, {'layers': {'w': where}})
+    assert len(location.starts) > 1
+    own = programs.of(programs.Design(Arithmetic('rebase')), location)
+    start = jax.ShapeDtypeStruct((3,), jnp.int32, sharding=where)
+    starts = dict.fromkeys(location.starts, start)
+    *_, receive = own.lowered(starts, encodes=False, offloads=False)
+    used = receive.compile().memory_analysis().temp_size_in_bytes
+  assert used < 1.1 * 4 * partition.sizes[0]
 
 
 def test_plan_counts_all_islands_and_names_a_mesh_that_fits(capsys):
