@@ -229,13 +229,18 @@ class Schedule:
       between=self._between,
     )
 
-  def _tell(self, step: int, loss: float, final: bool) -> None:
+  def _tell(self, step: int, measured: dict[str, float], final: bool) -> None:
+    loss = measured['sample_loss']
     first, who = self._first_loss, f'island {self._island.index}'
     self._first_loss = loss if first is None else first
     before = '' if first is None else f' (it began at {first:.4f})'
-    logs.remark(
-      'evaluation', f'{who}: held-out loss {loss:.4f} at step {step}{before}'
-    )
+    text = f'{who}: held-out loss {loss:.4f} at step {step}{before}'
+    if measured['loss'] != loss:
+      text += (
+        ' on the small sample of the periodic evaluations, and'
+        f' {measured["loss"]:.4f} on {measured["tokens"]:,} tokens'
+      )
+    logs.remark('evaluation', text)
     if (
       final
       and first is not None
@@ -262,7 +267,7 @@ class Schedule:
     measure = functools.partial(self._measure, model, Occasion(step, final))
     if self._site:
       measured = evaluator_role.measure_site(measure, metrics, final)
-      self._tell(step, measured['sample_loss'], final)
+      self._tell(step, measured, final)
     else:
       measured, loss = evaluator_role.measure_comparably(
         measure, metrics, final

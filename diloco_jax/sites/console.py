@@ -31,12 +31,12 @@ def waiting_for(state: s.SyncerState) -> str:
   ]
   limits = state.settings.limits
   if state.phase == s.SEEDING:
-    return 'the initial parameters'
+    return 'the model to be initialized'
   if state.phase == s.RECOVERING:
     return _RECOVERY
   if state.phase == s.EXPORTING:
-    if busy := [x.id for x in here if x.report.state == m.EVALUATING]:
-      return f'the final evaluation on {logs.islands_text(busy)}'
+    if any(x.report.state == m.EVALUATING for x in here):
+      return "the islands' final evaluation"
     return (
       'the islands to save and leave'
       if state.ending.exported
@@ -71,7 +71,8 @@ class _Console:
     self._tail = jsonl.LineTail(RunDir(workdir).syncer_metrics)
     with contextlib.suppress(OSError):
       self._tail.skip()  # These rows are from before a resume.
-    self._step, self._step_at, self._wait = 0, -math.inf, ''
+    self._step, self._step_at = 0, -math.inf
+    self._reported: set[str] = set()  # The waits since the last progress.
     self._recent: collections.deque[jsonl.Row] = collections.deque(
       maxlen=_RECENT_LINES
     )
@@ -82,9 +83,9 @@ class _Console:
       self._show_progress(rows[-1])
       waits = [self._waits_for(x) for x in rows]
       wait = waits[-1] if all(waits) else ''
-      if wait and wait != self._wait:
+      if wait and wait not in self._reported:
         logs.tell('waiting', f'waiting for {wait}')
-      self._wait = wait
+        self._reported.add(wait)
 
   def _position(self, row: jsonl.Row) -> str:
     return f'step {row["global_step"]} of {row.get("steps", self._steps)}'
@@ -121,6 +122,7 @@ class _Console:
     ):
       return
     self._step, self._step_at = row['global_step'], time.monotonic()
+    self._reported.clear()
     logs.tell(
       'progress',
       f'[{logs.duration_text(row["t_s"]):>6}] {self._position(row)} | training loss'

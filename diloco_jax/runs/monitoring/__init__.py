@@ -10,6 +10,7 @@ from diloco_jax.host import heartbeat
 from diloco_jax.runs.monitoring import tracking
 from diloco_jax.runs.monitoring.disk_space import DiskWatch
 from diloco_jax.runs.monitoring.summarizer import Summarizer
+from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.analysis.live_reader import RunView
 from diloco_jax.telemetry.display.progress import Progress
 from diloco_jax.telemetry.display.progress import RunInfo
@@ -59,5 +60,6 @@ def follow(run: RunConfig, workdir: pathlib.Path) -> tuple[RunView, Progress]:
     steps=run.steps,
     period=run.sync.period,
     preset=run.preset,
+    names=participants.names(workdir),
   )
   return view, Progress(view, info, sys.stderr)

@@ -1,7 +1,7 @@
 """What a launcher shows of a run: a live table, or lines in a log."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 import dataclasses
 import time
 from typing import Any, TextIO
@@ -12,6 +12,7 @@ from rich import table
 from rich import text
 
 from diloco_jax.telemetry import logs
+from diloco_jax.telemetry import participants
 from diloco_jax.telemetry.analysis import live_reader
 from diloco_jax.telemetry.logs import SENTENCES
 from diloco_jax.telemetry.logs import bytes_text
@@ -36,6 +37,7 @@ class RunInfo:
   steps: int  # global steps
   period: int  # H
   preset: str = ''
+  names: Mapping[int, str] = dataclasses.field(default_factory=dict)  # Invited.
 
 
 class _Limiter:
@@ -267,6 +269,7 @@ class Progress:
     second = f'goodput {number_text(self._view.goodput(), ".3f")}'
     if view.evaluation is not None:
       second += f' | eval loss {view.evaluation["eval_loss"]:.4f}'
+      second += f' at step {view.evaluation["global_step"]}'
     if mfus := self._of_live_islands('mfu'):
       second += f' | MFU {sum(mfus) / len(mfus):.1%}'
     third = (
@@ -293,10 +296,10 @@ class Progress:
       state = row.get('state', '') if standing == 'live' else standing
       is_faulty = standing in ('lapsed', 'quarantined')
       made.add_row(
-        str(island),
+        text.Text(participants.label(island, self._info.names.get(island))),
         number_text(row.get('step'), 'd'),
         number_text(row.get('loss'), '.4f'),
-        count_text(row.get('tokens_per_s')),
+        count_text(row.get('tokens_per_s') if standing == 'live' else None),
         duration_text(row.get('anchors_age_s')),
         text.Text(state, style='bold red' if is_faulty else ''),
       )

@@ -227,15 +227,24 @@ class TerminalTest(ProgressTestCase):
       told[:-2],
       [
         'decoupled_diloco: step 8/8 | merges 6 | period 4.2 (target 4) | ETA 0s',
-        'goodput 0.792 | eval loss 2.5000',
+        'goodput 0.792 | eval loss 2.5000 at step 8',
         'up 350B | down 25B | contributions: 0 late, 3 rejected',
         'island  step    loss  tok/s  anchor age  state',
       ],
     )
-    self.assertEqual(
-      told[-2].split(), ['0', '12', '3.5000', '100', '0s', 'left']
-    )
-    self.assertEqual(told[-1].split(), ['1', '7', '-', '100', '0s', 'left'])
+    self.assertEqual(told[-2].split(), ['0', '12', '3.5000', '-', '0s', 'left'])
+    self.assertEqual(told[-1].split(), ['1', '7', '-', '-', '0s', 'left'])
+
+  def test_an_invited_island_has_its_name_and_only_a_live_one_a_speed(self):
+    synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:10])
+    console = self.console()
+    info = progress.RunInfo(2, 8, 4, names={1: '[b]lab'})
+    shown = self.progress(info, console=console)
+    shown.poll()
+    console.print(shown.render())
+    live, lapsed = (x.split() for x in console.export_text().splitlines()[-2:])
+    self.assertEqual((live[0], live[3]), ('0', '100'))
+    self.assertEqual([*lapsed[:2], lapsed[4]], ['1', '([b]lab)', '-'])
 
   def test_mfu_is_that_of_the_live_islands(self):
     synthetic.write_run(self.workdir, tape_lines=synthetic.tape()[:10])
