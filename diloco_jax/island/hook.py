@@ -43,7 +43,6 @@ from diloco_jax.island.inflight import Unfinished
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.island.inflight import first_part
 from diloco_jax.island.inner_state import InnerState
-from diloco_jax.island.rhythm import Backlog
 from diloco_jax.island.rhythm import Rhythm
 from diloco_jax.island.state_copies import StateCopies
 from diloco_jax.island.step_log import StepLog
@@ -51,6 +50,7 @@ from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import shard_router as machine
 from diloco_jax.protocol.island import state as i
+from diloco_jax.protocol.island.backlog import Backlog
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.pytrees import PyTree

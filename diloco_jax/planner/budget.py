@@ -10,6 +10,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.planner import links as links_lib
 from diloco_jax.planner.estimate import Plan
 from diloco_jax.protocol import settings
+from diloco_jax.protocol.island import backlog
 
 CODECS = ('sync.upload', 'sync.download')
 # A proposed period is at most DiLoCo's own, and leaves the run this many periods.
@@ -27,6 +28,7 @@ class Totals(NamedTuple):
     bytes_up: The bytes that all islands upload.
     bytes_down: The bytes that they download.
     is_link_bound: Whether the link makes the period longer than its steps.
+    step_s: The time of a step, which late merges may lengthen.
   """
 
   seconds: float
@@ -35,6 +37,7 @@ class Totals(NamedTuple):
   bytes_up: int
   bytes_down: int
   is_link_bound: bool
+  step_s: float
 
 
 def link_of(run: RunConfig, mbps: float | None) -> links_lib.Links | None:
@@ -54,7 +57,8 @@ def totals(run: RunConfig, plan: Plan, link: links_lib.Links | None) -> Totals:
     rate = links_lib.payload_bytes_per_s(
       min(link.island, link.syncer / plan.islands)
     )
-  steps_s = plan.period * plan.step_s
+  step_s = plan.step_s
+  steps_s = plan.period * step_s
   transfer_s = max(plan.upload, plan.download) / rate
   period_s = max(steps_s, transfer_s)
   if run.sync.mode != settings.FREE and not plan.overlap:
@@ -64,6 +68,9 @@ def totals(run: RunConfig, plan: Plan, link: links_lib.Links | None) -> Totals:
   if (
     run.sync.mode == settings.FREE
   ):  # The islands do not wait, and merge less often.
+    if not run.launch.step_floor_ms:
+      step_s = backlog.steady_step_s(plan.step_s, plan.period, transfer_s)
+    steps_s = plan.period * step_s
     seconds = periods * steps_s + transfer_s
     periods = periods * steps_s / period_s + 1  # With the final merges.
   first = 0 if plan.makes_start else plan.whole_download
@@ -74,7 +81,8 @@ def totals(run: RunConfig, plan: Plan, link: links_lib.Links | None) -> Totals:
     period_s=period_s,
     bytes_up=round(periods * plan.islands * plan.upload),
     bytes_down=round(plan.islands * (first + periods * plan.download)),
-    is_link_bound=transfer_s > steps_s,
+    is_link_bound=transfer_s > plan.period * plan.step_s,
+    step_s=step_s,
   )
 
 

@@ -105,6 +105,11 @@ def totals_lines(
   totals = budget.totals(run, plan, link)
   yield 'the whole run, without compilation, evaluations and faults'
   yield f'  time: {logs.duration_text(totals.seconds)}, {plan.speed_source}'
+  if plan.step_s and totals.step_s > plan.step_s:
+    yield (
+      f'  that includes steps which late merges lengthen from {plan.step_s:.3g}'
+      f' to {totals.step_s:.3g} s'
+    )
   cost = f', which cost {totals.chip_hours * price:,.2f}' if price else ''
   chip = 'chip' if topologies.tpu(plan.topology) else 'GPU'
   yield f'  {chip} hours: {totals.chip_hours:,.1f}{cost}'

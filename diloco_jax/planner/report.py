@@ -175,10 +175,7 @@ def _merging(plan: Plan) -> str:
   return f'{verdict}; use sync.period={keeping_up.shortest_period(plan)}'
 
 
-def lines(
-  plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
-) -> Iterator[str]:
-  """The whole plan, line by line."""
+def _heading(plan: Plan) -> Iterator[str]:
   where = plan.topology or 'this machine'
   tokens = plan.step_tokens * plan.islands * plan.steps
   yield (
@@ -190,6 +187,24 @@ def lines(
     f' {count(tokens)} in {plan.steps} steps of all;'
     f' {count(plan.step_flops, "FLOP")} a step'
   )
+
+
+def brief_lines(
+  plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
+) -> Iterator[str]:
+  """Yields the size of a run that fits, and what each chip needs."""
+  yield from _heading(plan)
+  unit, _ = _unit(sum(_held(plan).values()))
+  yield f"each chip's memory in {unit}: {_verdict(plan, compiled).strip()}"
+  if leaner:
+    yield from leaner.lines()
+
+
+def lines(
+  plan: Plan, compiled: Compiled | None, leaner: waste.Leaner | None = None
+) -> Iterator[str]:
+  """The whole plan, line by line."""
+  yield from _heading(plan)
   if plan.attention:
     yield str(Choice(plan.attention, plan.attention_reason or ''))
   yield ''

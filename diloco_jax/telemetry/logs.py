@@ -313,6 +313,7 @@ NAME = 'diloco_jax'
 LOG = 'log'  # the event of a line that only has a text
 WARNING = 'warning'
 FAILED = 'failed'
+LENGTHENED = 'steps are lengthened: '  # The launcher also prints such lines.
 PREFIX = 'warning: '  # of such a line for people
 # Where a machine began and ended: for replay.
 SILENT = (tape_records.MACHINE, tape_records.CLOSED)

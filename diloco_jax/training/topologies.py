@@ -88,7 +88,10 @@ def _gpu(kind: str) -> Chip | None:
   match = re.fullmatch(r'([1-9][0-9]{0,3})gb-([1-9][0-9]{0,4})tflops', kind)
   if match is None:
     return GPUS.get(kind)
-  return Chip(int(match[1]) * _GIB, int(match[2]) * 1e12, (), kind, _A100)
+  # Error correction and the driver leave 44 GiB of a GPU that is sold with 48 GB.
+  return Chip(
+    int(match[1]) * _GIB * 11 // 12, int(match[2]) * 1e12, (), kind, _A100
+  )
 
 
 def _gpu_hosts(name: str) -> int:

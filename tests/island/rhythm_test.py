@@ -10,6 +10,7 @@ from diloco_jax.island import rhythm as rhythm_lib
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol import settings
+from diloco_jax.protocol.island import backlog as backlog_lib
 
 
 class Clock:
@@ -96,7 +97,7 @@ def test_the_floor_for_merges(changes, age, call_steps, floor_s):
 
 def backlog_of(**changes):
   usual = settings.Settings(2, (8,), '', '', period=24, overlap=0, steps=600)
-  return rhythm_lib.Backlog(dataclasses.replace(usual, **changes), 0)
+  return backlog_lib.Backlog(dataclasses.replace(usual, **changes), 0)
 
 
 def captured(step, *, is_late):
@@ -108,4 +109,19 @@ def test_a_fast_island_keeps_its_speed_until_a_timely_round_stalls():
   backlog = backlog_of()
   backlog.note(captured(96, is_late=False))
   assert backlog.floor_s(120) == backlog.floor_s(120, speed=0.5) == 0
-  assert backlog.floor_s(121) == rhythm_lib.STEP_MAX_S
+  assert backlog.floor_s(121) == backlog_lib.STEP_MAX_S
+
+
+def test_the_log_reports_lengthened_steps_once():
+  with (
+    mock.patch.object(rhythm_lib, 'time', Clock(0.0)),
+    mock.patch.object(rhythm_lib.logs, 'remark') as remark,
+  ):
+    rhythm = rhythm_lib.Rhythm()
+    for _ in range(150):
+      rhythm.keep(0.05)
+    remark.assert_not_called()
+    for _ in range(500):
+      rhythm.keep(0.05)
+  (call,) = remark.call_args_list
+  assert 'sync.period' in call.args[1]

@@ -15,6 +15,7 @@ from diloco_jax.config import pretraining
 from diloco_jax.config.builtin import pretrain
 from diloco_jax.config.builtin import pretrain_1b
 from diloco_jax.errors import UserError
+from diloco_jax.planner import budget
 from diloco_jax.planner import estimate
 from diloco_jax.planner import fitting
 from diloco_jax.planner import gpu_compiler
@@ -180,6 +181,39 @@ def test_a_stand_in_takes_as_long_as_the_other_models_messages(preset):
   assert summary['train_s'] == pytest.approx(
     16 * planned.step_s + messages * message_s, rel=0.02
   )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize('merges_s', [0.4, 5.0])
+def test_plan_and_a_stand_in_lengthen_steps_alike(merges_s):
+  """At full speed a step takes 6 ms, and a period 0.14 s."""
+  shared = {'islands': 2, 'steps': 1920, 'sync.period': 24, 'sync.fragments': 2}
+  shared |= {'sync.upload': 'f32', 'sync.download': 'f32'}
+  original = pretrain.get_config('toy')
+  original.update_from_flattened_dict(
+    shared | {'mesh.topology': '1gb-1tflops:1'}
+  )
+  run = config_lib.resolve(original)
+  planned = estimate.traced_plan(run)
+  mbps = 8 * planned.upload / merges_s / 1e6
+  totals = budget.totals(run, planned, budget.link_of(run, mbps))
+  assert totals.step_s > 2 * planned.step_s
+  settings = shared | {'launch.bandwidth_mbps': mbps}
+  settings |= {'launch.stand_in_for': 'pretrain:toy@1gb-1tflops:1'}
+  summary = diloco_jax.run(
+    regression.Task(), regression.config_of(settings), 'virtual'
+  ).summary
+  # The plan assumes that merges are late at all times, and never more so.
+  assert summary['train_s'] == pytest.approx(totals.seconds, rel=0.25)
+
+
+@pytest.mark.integration
+def test_a_budget_gets_a_short_answer(plan):
+  flags = *TOY, '--topology=48gb-362tflops:1'
+  brief = plan(*flags, '--price=2')
+  assert len(brief.splitlines()) < 16 < len(plan(*flags).splitlines())
+  assert 'which cost' in brief and 'fit into' in brief
+  assert 'of 44.000 GiB' in plan(*flags)
 
 
 def test_a_sweep_keeps_stragglers_and_a_stand_ins_speed():

@@ -1,5 +1,6 @@
 """`plan`: estimates the time, cost, memory and traffic of a run."""
 
+import bisect
 from collections.abc import Sequence
 import contextlib
 import copy
@@ -129,14 +130,15 @@ class _Question:
 
 def _largest_size(args: flags.FlagValues) -> str:
   """Returns the largest size that finishes within --hours, or ''."""
-  found = ''
-  for size in pretraining.SHAPES:
+
+  def is_too_large(size: str) -> bool:
     question = _Question(args, f'{_SIZED}:{size}')
     run = question.resolve(question.for_link())
-    if not proposal.finishes(run, question.link, args.hours):
-      break
-    found = size
-  return found
+    return not proposal.finishes(run, question.link, args.hours)
+
+  sizes = list(pretraining.SHAPES)
+  finishing = bisect.bisect_left(sizes, True, key=is_too_large)
+  return sizes[finishing - 1] if finishing else ''
 
 
 def _answer(args: flags.FlagValues) -> tuple[_Question, str]:
@@ -193,7 +195,9 @@ def main(args: flags.FlagValues, words: Sequence[str]) -> int:
     further = {'totals': known, 'command': command}
     print(report.as_json(plan, compiled, leaner, **further))  # noqa: T201
     return int(not fits)
-  lines = [*report.lines(plan, compiled, leaner)]
+  is_brief = fits and any(args[x].present for x in _BUDGET_FLAGS)
+  describe = report.brief_lines if is_brief else report.lines
+  lines = [*describe(plan, compiled, leaner)]
   if totals and question.has_length:
     lines += ['', *proposal.totals_lines(found, question.link, args.price)]
   elif totals:

@@ -44,6 +44,7 @@ LEAVE_S = STOP_TIMEOUT_S + LAST_SAVE_S  # islands have to leave
 # Log lines of other processes that the launcher prints.
 _SHOWN = (
   logs.PREFIX,
+  logs.LENGTHENED,
   'starting island 0: ',
   'loading the initial parameters',
   'final evaluation: ',

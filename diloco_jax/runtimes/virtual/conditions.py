@@ -220,6 +220,7 @@ def scenario_of(planned: assembly.Layout) -> Scenario:
       speeds=tuple(x.launch.speed * (step_s / step_s_of(x)) for x in own),
       encode_s=0.01 * step_s,
       merge_s=0.01 * step_s,
+      lengthens_steps=bool(run.launch.stand_in_for),
     ),
     network=NetworkSettings(latency_s=0.01 * step_s),
   )

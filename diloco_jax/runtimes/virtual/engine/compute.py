@@ -18,6 +18,7 @@ class ComputeSettings:
   # Steps that may be unfinished when the next one is dispatched. The device
   # runs them in order, so a capture is ready only when its step is.
   ahead: int = 0
+  lengthens_steps: bool = False  # As a real island does while merges are late.
   one_worker: bool = False  # An island encodes and stages one at a time.
   prepare_s: float = 0.0  # A restarted island compiles while it downloads.
   # Without arrays, an island's loss is its step to this power, if it has one.

@@ -12,6 +12,7 @@ from diloco_jax.protocol import invariants
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import machine
 from diloco_jax.protocol.island import state as i
+from diloco_jax.protocol.island.backlog import Backlog
 from diloco_jax.protocol.settings import FREE
 from diloco_jax.runtimes.virtual.engine import network
 from diloco_jax.runtimes.virtual.engine.compute import StepTimes
@@ -53,6 +54,7 @@ class IslandHost(Host):
     self.times = StepTimes(
       world.scenario.compute, index, world.kernel.stream(f'steps/{life}')
     )
+    self._backlog_of_merges = Backlog(world.settings, self.step)
     self.connection: network.Connection | None = None
     self.begun = False
     self.stopped = ''
@@ -239,6 +241,7 @@ class IslandHost(Host):
       self._donate(action.step, action.without_moments)
     if action.save:
       self._save(action.save)
+    self._backlog_of_merges.note(action)
     self._plan = action
 
   def _follow(self, step_plan: a.StepPlan) -> None:
@@ -296,6 +299,12 @@ class IslandHost(Host):
     """Returns when the step is expected to end."""
     self._since = self.kernel.now
     took = self.times.next_s(self.kernel.now)
+    compute = self.world.scenario.compute
+    if compute.lengthens_steps and self.state.peer:
+      speed = min(1.0, compute.speed(self.index))
+      took = max(
+        took, self._backlog_of_merges.floor_s(self.step, 1, speed) / speed
+      )
     self.after(took, done)
     return self._since + took
 
