@@ -5,6 +5,7 @@ import dataclasses
 import json
 import os
 import pickle
+import shutil
 import subprocess
 import sys
 import time
@@ -18,12 +19,15 @@ import yaml
 from diloco_jax import config as config_lib
 from diloco_jax import main
 from diloco_jax.config import serialization
+from diloco_jax.data import options
 from diloco_jax.data import provenance
 from diloco_jax.data.samples import Lease
 from diloco_jax.data.text import text_data
+from diloco_jax.data.text import token_cache
 from diloco_jax.data.text.token_cache import manifest
 from diloco_jax.data.text.token_cache import prepared
 from diloco_jax.data.text.token_cache import supplied
+from diloco_jax.data.text.token_cache import verified
 from diloco_jax.errors import UserError
 from diloco_jax.launch import skypilot
 from diloco_jax.roles import process
@@ -141,6 +145,85 @@ def test_only_the_manifests_ranges_go_only_to_the_invited(run, tmp_path):
     assert command('invite', '--workdir=run', '--revoke=with') == 0
     with pytest.raises(UserError, match='revoked'):
       syncer._ask([key, SHARD, 0, 4])
+
+
+def drop_block_checksums(folder):
+  stored = json.loads((folder / manifest.FILE).read_text())
+  for shard in stored['train'] + stored['test']:
+    del shard['block_checksums']
+  (folder / manifest.FILE).write_text(json.dumps(stored))
+
+
+def zero_a_byte(folder):
+  with (folder / SHARD).open('r+b') as file:
+    file.seek(5000)
+    file.write(b'\0')
+
+
+def tokenize_other_text(folder):
+  shutil.rmtree(folder)
+  words = '--config=tiny', '--config.data.path=b.txt', f'--out={folder}'
+  assert command('tokenize', *words) == 0
+
+
+@pytest.mark.parametrize('has_block_checksums', [True, False])
+@pytest.mark.parametrize('was_served', [True, False])
+@pytest.mark.parametrize(
+  'damage',
+  [
+    zero_a_byte,
+    tokenize_other_text,
+    lambda folder: os.truncate(folder / SHARD, 5001),
+    lambda folder: (folder / SHARD).unlink(),
+  ],
+)
+def test_damaged_tokens_are_never_served(
+  run, tmp_path, capsys, damage, was_served, has_block_checksums
+):
+  folder = tmp_path / 'tokens/a'
+  intact = (folder / SHARD).read_bytes()
+  if not has_block_checksums:
+    drop_block_checksums(folder)
+  with serving(run, tmp_path / 'run'):
+    syncer = invited(run, 'with', '--share_data')
+    key = shared_corpus.key_of(syncer.sources()['tokens/a'].manifest)
+    request = [key, SHARD, 4990, 5010]
+    if was_served:
+      assert syncer._ask(request) == intact[4990:5010]
+    damage(folder)
+    with pytest.raises(UserError, match='a damaged token folder') as refusal:
+      syncer._ask(request)
+    assert str(tmp_path) not in str(refusal.value)
+    assert f'{folder / SHARD}: got a damaged' in capsys.readouterr().err
+    (folder / SHARD).write_bytes(intact)
+    assert syncer._ask(request) == intact[4990:5010]
+
+
+@pytest.mark.parametrize('has_block_checksums', [True, False])
+@pytest.mark.parametrize('dtype', ['<u2', '<u4'])
+def test_a_range_is_verified_without_a_pass_over_the_corpus(
+  tmp_path, monkeypatch, dtype, has_block_checksums
+):
+  monkeypatch.setattr(manifest, 'SHARD_TOKENS', 1000)
+  monkeypatch.setattr(manifest, 'BLOCK_TOKENS', 64)
+  np.save(tmp_path / 'ids.npy', np.arange(5500, dtype=dtype))
+  folder = tmp_path / 'tokens'
+  data = options.DataOptions(path=str(tmp_path / 'ids.npy'))
+  token_cache.prepare(data, out=str(folder))
+  if not has_block_checksums:
+    drop_block_checksums(folder)
+  made = prepared.stored(str(folder))
+  reader = verified.Reader(made)
+  width = np.dtype(dtype).itemsize
+  with mock.patch.object(os, 'pread', wraps=os.pread) as pread:
+    for _ in range(2):
+      found = reader.read(made.train[2], 60 * width, 70 * width)
+      assert np.frombuffer(found, dtype).tolist() == list(range(2060, 2070))
+  tokens_read = sum(x.args[1] for x in pread.call_args_list) // width
+  assert tokens_read == 2 * 2 * 64 + (0 if has_block_checksums else 1000)
+  (tail,) = made.test  # It begins within a file, and ends within a block.
+  found = reader.read(tail, 100 * width, made.nbytes(tail))
+  assert np.frombuffer(found, dtype).tolist() == list(range(5380, 5500))
 
 
 def test_an_invitation_does_not_cover_later_data(run, tmp_path):

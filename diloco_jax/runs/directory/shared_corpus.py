@@ -13,12 +13,14 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options
 from diloco_jax.data import provenance
 from diloco_jax.data.text.token_cache import prepared
+from diloco_jax.data.text.token_cache import verified
 from diloco_jax.data.text.token_cache.manifest import Manifest
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import invitations
+from diloco_jax.telemetry import logs
 
 RANGE_BYTES_MAX = 1 << 24
 
@@ -63,39 +65,60 @@ def grant(run: RunConfig, workdir: pathlib.Path) -> str:
 
 
 class Supplier:
-  """Answers requests. It opens only the files that a manifest lists."""
+  """Answers requests with verified ranges of the files that a manifest lists."""
 
   def __init__(self, run: RunConfig, workdir: pathlib.Path) -> None:
-    self._manifests = functools.cache(lambda: _manifests(run, workdir))
+    self._run = run
+    self._workdir = workdir
+
+  @functools.cached_property
+  def _readers(self) -> dict[str, verified.Reader]:
+    """The reader of each source that can be shared, by its path."""
+    return {
+      path: verified.Reader(made)
+      for path, made in _manifests(self._run, self._workdir).items()
+      if made is not None
+    }
 
   def __call__(self, credential: bytes, request: bytes) -> bytes:
-    """Answers a verified credential. Raises LookupError, ValueError or UserError."""
+    """Answers a verified credential. Raises LookupError or ValueError."""
     if not (keys := invitations.corpora_of(credential)):
       raise ValueError('an invitation without --share_data')
+    try:
+      return self._answer(keys.split('-'), request)
+    except UserError as e:
+      # The details name this machine's paths, so only its owner gets them.
+      logs.tell(logs.WARNING, f'an island cannot read the shared tokens: {e}')
+      raise ValueError(
+        "a damaged token folder, which the syncer's log names"
+      ) from e
+
+  def _answer(self, keys: list[str], request: bytes) -> bytes:
     shared = {
-      path: made
-      for path, made in self._manifests().items()
-      if made is not None and key_of(made) in keys.split('-')
+      path: reader
+      for path, reader in self._readers.items()
+      if key_of(reader.manifest) in keys
     }
     match json.loads(request):
       case None:
-        return json.dumps({k: x.to_json() for k, x in shared.items()}).encode()
+        manifests = {k: x.manifest.to_json() for k, x in shared.items()}
+        return json.dumps(manifests).encode()
       case [str(key), str(name), int(start), int(stop)]:
-        for made in shared.values():
-          if key_of(made) == key:
-            return _read(made, name, start, stop)
+        for reader in shared.values():
+          if key_of(reader.manifest) == key:
+            return _read(reader, name, start, stop)
         raise LookupError('the run no longer shares these tokens')
     raise ValueError('a request for something other than the shared tokens')
 
 
-def _read(made: Manifest, name: str, start: int, stop: int) -> bytes:
+def _read(reader: verified.Reader, name: str, start: int, stop: int) -> bytes:
   if stop - start > RANGE_BYTES_MAX:
     raise ValueError(f'a range of more than {RANGE_BYTES_MAX:,} bytes')
+  made = reader.manifest
   for shard in made.train + made.test:
     end = shard.offset + made.nbytes(shard)
     if shard.name == name and shard.offset <= start <= stop <= end:
-      data = made.map(shard).view('u1')
-      return data[start - shard.offset : stop - shard.offset].tobytes()
+      return reader.read(shard, start - shard.offset, stop - shard.offset)
   raise ValueError(
     f'bytes {start} to {stop} of {name[:80]!r}, which no shard has'
   )

@@ -18,6 +18,8 @@ FILE = options.MANIFEST
 VERSION = 1
 CHAT_VERSION = 2  # Readers of version 1 would take its flags for token ids.
 SHARD_TOKENS = 2**24
+BLOCK_TOKENS = 2**18  # The smallest part of a shard that can be verified.
+BLOCK_DIGITS = 8  # The length of a block's checksum.
 
 Tokens = NDArray[np.integer]
 
@@ -25,6 +27,14 @@ Tokens = NDArray[np.integer]
 def checksum(tokens: Tokens) -> str:
   """Returns the checksum of tokens as they are stored."""
   return xxhash.xxh3_128_hexdigest(np.ascontiguousarray(tokens).data)
+
+
+def block_checksums(tokens: Tokens) -> str:
+  """Returns the concatenated checksums of each `BLOCK_TOKENS` tokens."""
+  return ''.join(
+    xxhash.xxh32_hexdigest(tokens[start : start + BLOCK_TOKENS].data)
+    for start in range(0, len(tokens), BLOCK_TOKENS)
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,12 +50,15 @@ class Shard:
     offset: The position of the first token in the file, in bytes.
     checksum: The checksum of this range. It is empty for a token file in a
       bucket, which is not downloaded ahead of training.
+    block_checksums: The result of `block_checksums` for this range. If it is
+      empty, the range can only be verified whole.
   """
 
   name: str
   tokens: int
   offset: int = 0
   checksum: str = ''
+  block_checksums: str = ''
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -66,8 +66,13 @@ def hashed(
         largest = max(
           largest, int((part & chat_rows.ID if made.chat else part).max())
         )
-      checksum = manifest.checksum(tokens)
-      found.append(dataclasses.replace(shard, checksum=checksum))
+      found.append(
+        dataclasses.replace(
+          shard,
+          checksum=manifest.checksum(tokens),
+          block_checksums=manifest.block_checksums(tokens),
+        )
+      )
     return tuple(found)
 
   train, test = with_checksums(made.train), with_checksums(made.test)
