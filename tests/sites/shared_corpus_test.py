@@ -147,6 +147,60 @@ def test_only_the_manifests_ranges_go_only_to_the_invited(run, tmp_path):
       syncer._ask([key, SHARD, 0, 4])
 
 
+@pytest.mark.parametrize('repeats_field', [False, True])
+def test_an_island_learns_no_name_of_the_owners_files(
+  run, tmp_path, repeats_field
+):
+  (tmp_path / 'secret').mkdir()
+  for name in 'a', 'b':
+    text = (tmp_path / f'{name}.txt').read_text()
+    record = json.dumps({'body': text, 'secret_field': 1})
+    (tmp_path / f'secret/secret_{name}.jsonl').write_text(record)
+  words = (
+    '--config=tiny',
+    '--config.model.vocab=300',
+    f'--config.data.path={tmp_path}/secret/secret_a.jsonl',
+    f'--config.data.eval_path={tmp_path}/secret/secret_b.jsonl',
+    f'--config.data.cache_dir={tmp_path}/secret_cache',
+    '--config.data.field=body',
+  )
+  assert command('tokenize', *words, '--train_tokenizer', '--out=trained') == 0
+  data = dataclasses.replace(
+    run.data,
+    mixture='',
+    path='trained',
+    tokenizer='trained/tokenizer.json',
+    field='body' if repeats_field else '',
+  )
+  run = dataclasses.replace(run, data=data)
+  local = token_cache.prepare(data)
+  with serving(run, tmp_path / 'run'):
+    syncer = invited(run, 'with', '--share_data')
+    sent = syncer._ask(None).decode()
+    with supplied.standing_in(syncer.sources()):
+      shared = token_cache.prepare(data)
+  assert 'secret' not in sent and str(tmp_path) not in sent
+  assert ('body' in sent) == repeats_field
+  assert shared.root != local.root and shared.fingerprint == local.fingerprint
+
+
+@pytest.mark.parametrize(
+  'flags',
+  [
+    ('--config.data.path=a.txt', '--train_tokenizer'),
+    ('--config.data.path=ids.npy',),
+  ],
+)
+def test_a_token_folder_has_no_path_that_its_user_did_not_give(
+  run, tmp_path, monkeypatch, flags
+):
+  monkeypatch.setenv('XDG_CACHE_HOME', str(tmp_path / 'cache'))
+  np.save('ids.npy', np.arange(300, dtype=np.uint16))
+  words = '--config=tiny', '--config.model.vocab=300', '--out=copied'
+  assert command('tokenize', *words, *flags) == 0
+  assert '"/' not in (tmp_path / 'copied' / manifest.FILE).read_text()
+
+
 def drop_block_checksums(folder):
   stored = json.loads((folder / manifest.FILE).read_text())
   for shard in stored['train'] + stored['test']:

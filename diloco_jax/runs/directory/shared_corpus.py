@@ -5,6 +5,7 @@ source's key, a shard's name, and the start and the end of a range of bytes. An 
 names its sources by their keys, so it does not cover data that a resume or a branch adds.
 """
 
+import dataclasses
 import functools
 import json
 import pathlib
@@ -64,6 +65,39 @@ def grant(run: RunConfig, workdir: pathlib.Path) -> str:
   return '-'.join(keys)
 
 
+def _for_islands(made: Manifest, path: str, run: RunConfig) -> Manifest:
+  """Returns what an island needs of a manifest.
+
+  The other fields name the owner's files and folders. A setting is included
+  only if the run's config, which every island receives, has the same value.
+  """
+  assert isinstance(run.data, options.DataOptions)
+  settings = {
+    name: value
+    for source in options.sources(run.data)
+    for name, value in made.settings.items()
+    if getattr(source.options, name, None) == value
+  }
+  return Manifest(
+    root='',
+    dtype=made.dtype,
+    tokenizer=made.tokenizer,
+    max_token=made.max_token,
+    train=tuple(dataclasses.replace(x, block_checksums='') for x in made.train),
+    test=tuple(dataclasses.replace(x, block_checksums='') for x in made.test),
+    documents=made.documents,
+    test_documents=made.test_documents,
+    fingerprint=made.fingerprint,
+    summary=(
+      f'{path}: {made.tokens("train"):,} tokens for training and '
+      f'{made.tokens("test"):,} held out'
+    ),
+    settings=settings,
+    chat=made.chat,
+    counts=made.counts,
+  )
+
+
 class Supplier:
   """Answers requests with verified ranges of the files that a manifest lists."""
 
@@ -101,7 +135,10 @@ class Supplier:
     }
     match json.loads(request):
       case None:
-        manifests = {k: x.manifest.to_json() for k, x in shared.items()}
+        manifests = {
+          path: _for_islands(reader.manifest, path, self._run).to_json()
+          for path, reader in shared.items()
+        }
         return json.dumps(manifests).encode()
       case [str(key), str(name), int(start), int(stop)]:
         for reader in shared.values():

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 import contextlib
 import dataclasses
 import itertools
+import os
 import pathlib
 import re
 from typing import NamedTuple
@@ -148,7 +149,12 @@ def build(job: Job, folder: pathlib.Path) -> Manifest:
     lambda *_: job.report(job.size, state.train + state.test),
   )
   at = state.max_id_at if state.max_id == made.max_token else ''
-  return dataclasses.replace(made, max_token_at=at)
+  return dataclasses.replace(made, max_token_at=_without_folders(at))
+
+
+def _without_folders(name: str) -> str:
+  """Shortens an absolute path, because token folders go to other machines."""
+  return pathlib.PurePath(name).name if os.path.isabs(name) else name
 
 
 def describe_fields(state: writer.State) -> str:
@@ -176,7 +182,7 @@ def blank(job: Job, folder: pathlib.Path, dtype: str) -> Manifest:
     root=str(folder),
     dtype=dtype,
     tokenizer='',
-    tokenizer_name=job.options.tokenizer,
+    tokenizer_name=_without_folders(job.options.tokenizer),
     max_token=-1,
     train=(),
     test=(),

@@ -113,10 +113,11 @@ def _open_prepared(options: DataOptions) -> Manifest | None:
   if not is_same and made.tokenizer not in tokenizer_lib.digests(
     options.tokenizer
   ):
+    name = made.tokenizer_name or made.tokenizer[:12]
     problem = Problem(
       'data.tokenizer',
       options.tokenizer or 'bytes',
-      f'the tokenizer that prepared {root} ({made.tokenizer_name or "bytes"})',
+      f'the tokenizer that prepared {root} ({name})',
       'use the same tokenizer files, or tokenize the corpus again',
     )
     problems.append(problem)

@@ -69,7 +69,8 @@ class Manifest:
     root: The folder or URL that holds the manifest.
     dtype: The NumPy type of the stored tokens, such as '<u2'.
     tokenizer: The tokenizer's digest, 'bytes', or '' for token files.
-    tokenizer_name: The value of `data.tokenizer` during the preparation.
+    tokenizer_name: The value of `data.tokenizer` during the preparation. Of an
+      absolute path, only the last part is kept.
     max_token: The largest token id. For token files in a bucket, it is the
       largest among the first tokens of the first file.
     max_token_at: For token files, the file and position of that token.
