@@ -245,10 +245,12 @@ def test_damaged_tokens_are_never_served(
     if was_served:
       assert syncer._ask(request) == intact[4990:5010]
     damage(folder)
-    with pytest.raises(UserError, match='a damaged token folder') as refusal:
-      syncer._ask(request)
-    assert str(tmp_path) not in str(refusal.value)
-    assert f'{folder / SHARD}: got a damaged' in capsys.readouterr().err
+    for _ in range(2):
+      with pytest.raises(UserError, match='a damaged token folder') as refusal:
+        syncer._ask(request)
+      assert str(tmp_path) not in str(refusal.value)
+    log = capsys.readouterr().err
+    assert log.count(f'{folder / SHARD}: got a damaged') == 1
     (folder / SHARD).write_bytes(intact)
     assert syncer._ask(request) == intact[4990:5010]
 

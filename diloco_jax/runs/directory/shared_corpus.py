@@ -104,6 +104,7 @@ class Supplier:
   def __init__(self, run: RunConfig, workdir: pathlib.Path) -> None:
     self._run = run
     self._workdir = workdir
+    self._reported: set[str] = set()
 
   @functools.cached_property
   def _readers(self) -> dict[str, verified.Reader]:
@@ -122,7 +123,9 @@ class Supplier:
       return self._answer(keys.split('-'), request)
     except UserError as e:
       # The details name this machine's paths, so only its owner gets them.
-      logs.tell(logs.WARNING, f'an island cannot read the shared tokens: {e}')
+      if (text := str(e)) not in self._reported:
+        self._reported.add(text)
+        logs.tell(logs.WARNING, f'the shared tokens cannot be served: {text}')
       raise ValueError(
         "a damaged token folder, which the syncer's log names"
       ) from e
