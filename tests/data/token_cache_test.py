@@ -80,6 +80,26 @@ def test_documents_are_held_out_by_content(tmp_path):
   assert twice.fingerprint != made.fingerprint
 
 
+@pytest.mark.parametrize('others', [[], ['A short document.']])
+def test_training_tokens_are_in_files_named_train(tmp_path, others):
+  def is_held_out(text):
+    return next(encoding.Cutter(None).add(text, ends=True)).held_out
+
+  text = next(filter(is_held_out, (f'{k} {LONG}' for k in range(1000))))
+  source = jsonl(tmp_path / 'a.jsonl', [*others, text])
+  made = prepare(source, tmp_path / 'out')
+  assert made == prepare(source, tmp_path / 'out')
+  assert len(made.train) > 2
+  assert [x.name for x in made.train] == [
+    f'train-{k:06d}.tokens' for k in range(len(made.train))
+  ]
+  shards = made.train + made.test
+  files = {x.name for x in (tmp_path / 'out').glob('*.tokens')}
+  assert files == {x.name for x in shards}
+  stored = b''.join(made.map(x).astype(np.uint8).tobytes() for x in shards)
+  assert stored.decode() == ''.join([*others, text])
+
+
 def test_a_large_document_is_not_held_out_against_a_small_one(tmp_path):
   def held_out(text):
     return next(encoding.Cutter(None).add(text, True)).held_out

@@ -337,5 +337,4 @@ def _build(job: building.Job, folder: pathlib.Path) -> Manifest:
     got = 'a file that changed while it was read'
     fix = 'start again when it is complete'
     raise UserError([Problem(min(x.url for x in changed), got, '', fix)])
-  writer.finish(folder, made)
-  return made
+  return writer.finish(folder, made)

@@ -204,11 +204,37 @@ class Writer:
       start, tokens = start + room, tokens[room:]
 
 
-def finish(folder: pathlib.Path, made: manifest.Manifest) -> None:
-  """Makes a folder valid by writing its manifest."""
+def finish(folder: pathlib.Path, made: manifest.Manifest) -> manifest.Manifest:
+  """Makes a folder valid, and returns the manifest that it has written."""
   # Without the checkpoint, shards that are damaged later are never resumed.
   (folder / _CHECKPOINT).unlink(missing_ok=True)
+  made = _rename_training_files(folder, made)
   disk.write_atomic(folder / manifest.FILE, made.to_json())
+  return made
+
+
+def _rename_training_files(
+  folder: pathlib.Path, made: manifest.Manifest
+) -> manifest.Manifest:
+  """Names each file with training tokens `train-`.
+
+  When the tail is held out instead of documents, the files of those documents
+  are trained on too.
+  """
+  names = {}
+  for number, shard in enumerate(made.train):
+    if SHARD.fullmatch(shard.name) and shard.name.startswith('test-'):
+      names[shard.name] = _name('train', number * manifest.SHARD_TOKENS)
+      (folder / shard.name).replace(folder / names[shard.name])
+
+  def renamed(shard: manifest.Shard) -> manifest.Shard:
+    return dataclasses.replace(shard, name=names.get(shard.name, shard.name))
+
+  return dataclasses.replace(
+    made,
+    train=tuple(map(renamed, made.train)),
+    test=tuple(map(renamed, made.test)),
+  )
 
 
 def _name(split: str, token: int) -> str:
