@@ -83,6 +83,9 @@ def _with_trained_tokenizer(run: RunConfig) -> RunConfig:
   vocab = getattr(run.model, 'vocab', 0)
   logs.remark('data', f'training a tokenizer of up to {vocab:,} tokens')
   file = tokenizer_training.train(data, vocab)
+  size = tokenizer.load(str(file)).size
+  cause = ', because the text allows no more' if size < vocab else ''
+  logs.remark('data', f'the tokenizer has {size:,} tokens{cause}')
   data = dataclasses.replace(data, tokenizer=str(file))
   return dataclasses.replace(run, data=data)
 
