@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from diloco_jax.data.text import mixture
+from diloco_jax.data.text import token_bytes
 from diloco_jax.data.text import tokenizer
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -72,14 +73,11 @@ class LanguageModelTask(TextTask):
     """Returns the UTF-8 length of the text that a batch predicts, or 0 if unknown."""
     if self._current_text_data().lacks_tokenizer():
       return 0
-    targets = batch['tokens'][:, 1:]
-    mask = np.broadcast_to(batch.get('mask', True), targets.shape).astype(bool)
-    if tokenizer.is_bytes(self.data.tokenizer):
-      return int(mask.sum())
-    known = tokenizer.load(self.data.tokenizer)
-    # A row may begin or end within a character, whose bytes are then replaced.
-    text = known.decode(targets[mask].tolist()).replace('\ufffd', '?')
-    return len(text.encode())
+    lengths = token_bytes.lengths(tokenizer.load(self.data.tokenizer))
+    if lengths is None:
+      return 0
+    sizes = lengths.of_targets(batch['tokens'])
+    return int(sizes.sum(where=np.asarray(batch.get('mask', True), bool)))
 
   def sample(
     self,

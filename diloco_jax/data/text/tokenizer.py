@@ -99,6 +99,13 @@ class _SentencePiece:
   def decode(self, tokens: Iterable[int]) -> str:
     return self._model.decode([int(t) for t in tokens if t < self.size])
 
+  def pieces(self) -> list[str]:
+    model = self._model
+    return [
+      '' if model.is_control(k) or model.is_unknown(k) else model.id_to_piece(k)
+      for k in range(self.size)
+    ]
+
 
 class _HuggingFace:
   def __init__(
@@ -152,6 +159,14 @@ class _HuggingFace:
 
   def spelled(self, tokens: Sequence[int]) -> str:
     return str(self._model.decode(tokens, skip_special_tokens=False))
+
+  def pieces(self) -> list[str]:
+    added = self._model.get_added_tokens_decoder()
+    special = {self.end, *(k for k, x in added.items() if x.special)}
+    return [
+      '' if k in special else self._model.id_to_token(k) or ''
+      for k in range(self.size)
+    ]
 
 
 _MODELS: dict[str, Any] = {'.model': _SentencePiece, '.json': _HuggingFace}
@@ -236,6 +251,12 @@ def spelled(tokenizer: Tokenizer, tokens: Iterable[int]) -> str:
   if isinstance(tokenizer, _HuggingFace):
     return tokenizer.spelled([int(x) for x in tokens])
   return tokenizer.decode(tokens)
+
+
+def pieces(tokenizer: Tokenizer) -> list[str]:
+  """Returns each token as a tokenizer's file spells it, or '' if it is special."""
+  assert isinstance(tokenizer, _HuggingFace | _SentencePiece)
+  return tokenizer.pieces()
 
 
 def settings(folder: pathlib.Path) -> dict[str, object]:

@@ -5,6 +5,7 @@ import pathlib
 import shutil
 
 from diloco_jax.data import provenance
+from diloco_jax.data.text import token_bytes
 from diloco_jax.data.text import tokenizer
 from diloco_jax.data.text import tokenizer_conversion
 from diloco_jax.host.fs import hub
@@ -120,7 +121,8 @@ def _write_json(
   with hub.needs_extra('export'):
     import tokenizers
   if source is None:
-    made = tokenizers.Tokenizer(tokenizers.models.BPE(_byte_vocabulary(), []))
+    alphabet = token_bytes.byte_alphabet()
+    made = tokenizers.Tokenizer(tokenizers.models.BPE(alphabet, []))
     made.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(
       add_prefix_space=False, use_regex=False
     )
@@ -140,16 +142,3 @@ def _write_json(
     'model_input_names': ['input_ids', 'attention_mask'],
     'eos_token': None if end is None else made.id_to_token(end),
   }
-
-
-def _byte_vocabulary() -> dict[str, int]:
-  """Maps the character by which ByteLevel spells each byte to that byte."""
-  vocabulary = {}
-  substitute = 256
-  for byte in range(256):
-    if chr(byte).isprintable() and byte != ord(' '):
-      vocabulary[chr(byte)] = byte
-    else:
-      vocabulary[chr(substitute)] = byte
-      substitute += 1
-  return vocabulary
