@@ -7,7 +7,7 @@ alike. Only a replay decides them again, so it needs the rules that wrote them.
 from collections.abc import Mapping, Sequence
 
 # The last release that replays each earlier version of the protocol.
-_RELEASES = {3: '0.10.0', 4: '0.11.0'}
+_RELEASES = {3: '0.10.0', 4: '0.11.0', 5: '0.12.0'}
 _UNRECORDED = 3  # The version in a log that does not name one.
 _RETIRED = ('revision', 'preemptible', 'elastic', 'adaptive_timeouts')
 

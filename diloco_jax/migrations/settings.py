@@ -145,6 +145,11 @@ class Migrated:
     'Whether noise that all islands share, and rebasing with a rule that only sends,'
     ' must be chosen. If not, the run began without that choice.',
   )
+  keeps_token_budget: bool = setting(
+    True,
+    'Whether the schedule has followed `sync.token_budget`, if the run has one. If not,'
+    ' its learning rate has decayed only with `steps`.',
+  )
   revision: int = setting(_VERSION_0_10, 'Part of the configuration hash.')
   preemptible: bool = setting(True, 'Part of the configuration hash.')
   adaptive_timeouts: bool = setting(True, 'Part of the configuration hash.')
@@ -197,6 +202,7 @@ def upgraded(
     flat |= _of_retired(flat, retired)
   flat.setdefault('migrated.samples_rows', False)
   flat.setdefault('migrated.runs_as_written', False)
+  flat.setdefault('migrated.keeps_token_budget', not _ignored_budget(flat))
   given = flat.get('given', [])
   if 'inner.lr_reason' not in stored and isinstance(given, list):
     chosen = (k for k, x in _CONSTANTS.items() if flat.get(k, x) != x)
@@ -209,6 +215,22 @@ def upgraded(
     first_hash = flat['checkpoint.first_hash'] or stored_hash
     flat |= moved | {'checkpoint.first_hash': first_hash}
   return flat
+
+
+def _ignored_budget(flat: Mapping[str, object]) -> bool:
+  """Returns whether a run of version 0.12 or earlier did not decay with its tokens."""
+  given = flat.get('given')
+  has_own_length = isinstance(given, list) and 'inner.total_steps' in given
+  if flat.get('sync.token_budget', -1) == -1 or has_own_length:
+    return False
+  is_free = (
+    not flat.get('sync.block') and flat.get('sync.round_members') != 'each'
+  )
+  was_told = is_free and (
+    flat.get('sync.adopt') == 'rebase' or flat.get('sync.pace') == 'quorum'
+  )
+  is_on_trace = flat.get('chaos') and flat.get('chaos_speedup')
+  return not (was_told or (is_on_trace and not is_free))
 
 
 def _of_retired(

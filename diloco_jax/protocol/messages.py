@@ -123,7 +123,7 @@ class Progress(NamedTuple):
 # The version of the messages and of the rules. It rises with every change after which
 # an event log would replay differently. Each log records it, and a syncer refuses an
 # island that has another one.
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 # In `Superseded`: the island has no successor, and should join again.
 FORGOTTEN = 2**31 - 1
 
@@ -260,6 +260,7 @@ class Start:
   # Unless it is -1, the island counts towards `stop_step` from this step.
   merged_steps: int = added(-1)
   steps_missed: int = added(0)  # Its first capture comes this many steps early.
+  tokens: int = added(0)  # As in the newest `Broadcast` of the first fragment.
 
 
 # While training.
@@ -392,6 +393,8 @@ class Broadcast:
   base: Version | None = None  # that the island holds, as far as is known
   stride: int = 0  # EACH: inner steps to the next capture; 0: n
   payload: int = 0
+  # With a token budget, the tokens of all islands that are merged into this version.
+  tokens: int = added(0)
 
 
 # Reasons that say nothing of the contribution itself.

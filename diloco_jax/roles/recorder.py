@@ -269,4 +269,5 @@ def syncer_row(state: s.SyncerState, now: float) -> dict[str, float]:
     + token_params // sum(state.settings.sizes),
     'ending': int(state.is_ending),
     **({'steps': state.length} if state.epochs.steps_left is not None else {}),
+    **({'end_step': state.end_step} if state.settings.token_budget > 0 else {}),
   }

@@ -107,9 +107,10 @@ class _Console:
     seconds, steps, tokens = (
       row[x] - self._recent[0][x] for x in ('t_s', 'global_step', 'tokens')
     )
-    if min(seconds, steps) <= 0:
+    end_step = row.get('end_step', row.get('steps', self._steps))
+    if end_step is None or min(seconds, steps) <= 0:
       return ''
-    left = max(0, row.get('steps', self._steps) - row['global_step'])
+    left = max(0, end_step - row['global_step'])
     return (
       f' | {logs.count_text(max(0, tokens) / seconds)} tokens/s'
       f' | {logs.duration_text(left * seconds / steps)} left'

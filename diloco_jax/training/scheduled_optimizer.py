@@ -64,11 +64,24 @@ class Length(NamedTuple):
     steps: A schedule of this length ends with the run's budget.
     may_change: Whether only the syncer knows the length, as with `data.epochs`.
     branched: The argument of `inner_optimizer.schedule` for a branch.
+    follows_tokens: Whether the schedule also ends with `sync.token_budget`.
   """
 
   steps: int = 0
   may_change: bool = False
   branched: tuple[int, float] | Branched = (0, 0.0)
+  follows_tokens: bool = False
+
+
+def _watched(options: InnerOptions, reads: set[str]) -> InnerOptions:
+  """Returns a copy of the options that adds each attribute that is read to `reads`."""
+
+  class Watched(InnerOptions):
+    def __getattribute__(self, name: str) -> object:
+      reads.add(name)
+      return super().__getattribute__(name)
+
+  return Watched(**dataclasses.asdict(options))
 
 
 def _placed_like(value: jax.Array, old: jax.Array) -> jax.Array:
@@ -131,6 +144,9 @@ class ScheduledOptimizer:
     own = own if of_method is None else lambda _: of_method
     self._has_schedule = own is None
     self.is_built_in = own is None and ':' not in options.optimizer
+    self._read_options: set[str] = set()  # By a user's optimizer.
+    if length.follows_tokens and not self.is_built_in:
+      options = _watched(options, self._read_options)
     self._tx = self._plain_tx = keywords.accepting(
       unwrapped(own(options))
       if own is not None
@@ -307,11 +323,13 @@ class ScheduledOptimizer:
   def progress(self, state: TrainState) -> tuple[int, float]:
     """Returns the step of a user's schedule or -1, and the run's completed fraction."""
     total = self._run.steps or self.options.total_steps
-    now = state.progress or m.Progress(-1, min(1.0, state.step / total))
+    if state.progress is None:
+      return -1, min(1.0, state.step / total)
     # A user's schedule was built for `total_steps`, so it is stretched instead.
-    return now.position(
-      total if self._run.may_change and state.progress else 0
-    ), now.fraction
+    step = state.progress.position(total if self._run.may_change else 0)
+    if 'total_steps' in self._read_options and not self._run.may_change:
+      step = self._position(state)  # Any other one has a length of its own.
+    return step, state.progress.fraction
 
   def _length(self, progress: m.Progress | None) -> int:
     """Returns the run's steps. With `data.epochs`, only the syncer knows them."""
@@ -320,11 +338,12 @@ class ScheduledOptimizer:
     return self._run.steps
 
   def _position(self, state: TrainState) -> int:
-    """Returns the step of the built-in schedule; the warm-up is never scaled."""
+    """Returns the step of the schedule; the warm-up is never scaled."""
     if state.progress is None:
       return state.step
     step, inner = state.progress.position(), self.options
-    if step < inner.warmup_steps or inner.total_steps != self._run.steps:
+    is_scaled = self._run.may_change or self._run.follows_tokens
+    if step < inner.warmup_steps or not is_scaled:
       return step
     return max(
       inner.warmup_steps, state.progress.position(self._length(state.progress))

@@ -59,6 +59,7 @@ class Trainer:
     tensors: str = AUTO,
     initial: Callable[[], PyTree] | None = None,
     steps_may_change: bool = False,
+    follows_tokens: bool = False,
     branched: tuple[int, float] | Branched = (0, 0.0),
     optimizer: optax.GradientTransformation | None = None,
     state_leases: model_evaluation.FindLeases | None = None,
@@ -71,7 +72,7 @@ class Trainer:
 
     `frozen` returns the frozen parameters; by default they come from the seed.
     `initial` returns the trainable ones that the run began with.
-    A schedule that is as long as the run, `steps`, ends with the run's budget.
+    `steps`, `steps_may_change` and `follows_tokens` are the fields of `Length`.
     `branched` is passed on to `schedule`. `optimizer` is that of a method.
     `state_leases` is passed on to `ModelEvaluation`, and `resets_references`,
     `chooses_bf16` and `islands` to `ScheduledOptimizer`. `has_loaded_state` is
@@ -94,7 +95,7 @@ class Trainer:
     self.param_shardings = self.model.param_shardings
     self.frozen_shapes = self.model.frozen_shapes
     validation.check_tensors(self.param_shapes, tensors)
-    length = Length(steps, steps_may_change, branched)
+    length = Length(steps, steps_may_change, branched, follows_tokens)
     self.optimizer = ScheduledOptimizer(
       self.model,
       inner,

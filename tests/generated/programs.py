@@ -391,6 +391,14 @@ def with_data(program, data_seed):
   return program
 
 
+def with_token_budget(program, tokens):
+  """Returns the first stage of a program, which tokens end long before its steps."""
+  stage = copy.deepcopy(program['stages'][0])
+  stage['file']['steps'] *= 20
+  stage['file']['sync.token_budget'] = tokens
+  return program | {'stages': [stage]}
+
+
 def settings_of(stage):
   return stage['file'] | stage['flags']
 

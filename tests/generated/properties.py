@@ -407,6 +407,34 @@ def a_trace_can_replace_the_faults(program, results):
       yield f'on the trace, its loss is {excess}'
 
 
+def a_token_budget_can_replace_the_steps(program, results, share=0.25):
+  """Some healthy programs run again until they have merged as many tokens."""
+  dice = random.Random(f'budget/{programs.digest(program)}')
+  stage, by_steps = program['stages'][0], results[0]
+  is_suited = stage['runtime'] == 'virtual' and not stage.get('by_release')
+  if dice.random() > share or not is_suited or by_steps['status'] != 'ok':
+    return
+  if by_steps['rejected'] or _corrupt(program):
+    return
+  with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    budgeted = programs.with_token_budget(program, by_steps['tokens'])
+    (found,) = running.run(budgeted)
+    paths = sorted(pathlib.Path().glob('*/metrics/island_*.jsonl'))
+    logs = [[*map(json.loads, x.read_text().splitlines())] for x in paths]
+  if found['status'] != 'ok':
+    yield found['output'][-600:]
+    return
+  if found['tokens'] < by_steps['tokens']:
+    yield f'it has merged {found["tokens"]} tokens of {by_steps["tokens"]}'
+  rates = [
+    [x['learning_rate'] for x in rows if x.get('learning_rate') is not None]
+    for rows in logs
+  ]
+  decays = stage['file'].get('inner.schedule') == 'cosine'
+  if decays and all(x[-1] > 0.5 * max(x) for x in rates if x) and any(rates):
+    yield 'no learning rate has decayed with the budget'
+
+
 def _interrupted_and_repeated(program, steps):
   """Returns the result of a program that Ctrl-C stopped after this many steps."""
   step = pkgutil.resolve_name(
@@ -510,6 +538,7 @@ PROPERTIES = (
   rows_may_refer_to_each_other_and_share_their_arrays,
   an_interrupted_virtual_run_resumes,
   a_trace_can_replace_the_faults,
+  a_token_budget_can_replace_the_steps,
   a_method_of_the_gallery_can_replace_the_settings,
   a_crash_costs_data_parallelism_only_time,
   no_raw_exception_escapes,

@@ -81,6 +81,29 @@ def test_a_default_run_of_the_last_release_has_the_hash_of_a_new_one():
   assert schema.config_hash(stored) == schema.config_hash(resolved())
 
 
+@pytest.mark.parametrize(
+  ('changes', 'has_decayed'),
+  [
+    ({}, True),
+    ({'sync.block': True}, False),
+    ({'sync.round_members': 'each'}, False),
+    ({'sync.adopt': 'overwrite'}, False),
+    ({'sync.adopt': 'overwrite', 'sync.pace': 'quorum'}, True),
+    ({'sync.block': True, 'sync.token_budget': -1}, True),
+    ({'sync.block': True, 'given': ['inner.total_steps']}, True),
+    ({'sync.block': True, 'chaos': 'trace.csv', 'chaos_speedup': 1.0}, True),
+  ],
+)
+def test_a_sweep_warns_of_a_run_that_ignored_its_token_budget(
+  changes, has_decayed
+):
+  stored = schema.flatten(schema.to_tree(resolved()))
+  del stored['migrated.keeps_token_budget']
+  stored |= {'sync.token_budget': 1000} | changes
+  run = serialization.from_stored(schema.unflatten(stored))
+  assert run.migrated.had_other_rules != has_decayed
+
+
 def test_a_run_with_a_retired_flag_resumes_without_it():
   chosen = {k: x for k, x in SWITCHES.items() if not k.startswith('migrated')}
   stored = earlier.loaded(resolved(), 2, chosen | {'given': sorted(chosen)})

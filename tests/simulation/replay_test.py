@@ -200,6 +200,7 @@ class ReplayTest(parameterized.TestCase):
     (None, 'diloco_jax 0.10.0'),
     (3, 'diloco_jax 0.10.0'),
     (4, 'diloco_jax 0.11.0'),
+    (5, 'diloco_jax 0.12.0'),
     (m.PROTOCOL_VERSION + 1, 'a later diloco_jax'),
   )
   def test_logs_of_other_rules_name_their_release(self, version, release):

@@ -43,6 +43,7 @@ def on_broadcast(turn: Turn, message: m.Broadcast) -> None:
     named=message.named,
     stride=message.stride,
     handle=message.payload,
+    tokens=message.tokens,
   )
   _stage(turn, message.fragment, incoming)
   state = turn.state
@@ -207,6 +208,8 @@ def adopt(turn: Turn, fragment: int) -> a.AdoptOrder:
     tokens0=tokens0,
     incoming=None,
   )
+  if fragment == 0:
+    turn.set(anchor_tokens=incoming.tokens)
   if capture is not None and _resolves(turn, capture, incoming):
     drop_capture(turn, fragment, merged=named is not None)
   elif capture is not None:

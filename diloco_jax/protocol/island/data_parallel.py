@@ -10,6 +10,7 @@ import dataclasses
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.island import adoption
+from diloco_jax.protocol.island import progress
 from diloco_jax.protocol.island.turn import Turn
 
 
@@ -36,11 +37,20 @@ def on_first_start(turn: Turn, start: m.Start) -> m.Start:
   )
 
 
+def _has_spent_its_tokens(turn: Turn) -> bool:
+  """Returns whether publishing now would complete the token budget."""
+  held = turn.held[0]
+  has_new_steps = held.capture is None and held.step0 < turn.state.boundary
+  budget = turn.settings.token_budget
+  return has_new_steps and 0 < budget <= progress.run_tokens(turn)
+
+
 def on_boundary(turn: Turn) -> list[a.AdoptOrder]:
   """Takes the published parameters once their steps have been repeated."""
   state = turn.state
   if state.repeat_until < 0:
-    turn.set(due=max(state.due, state.boundary))
+    is_due = state.due < state.boundary or _has_spent_its_tokens(turn)
+    turn.set(due=state.boundary if is_due else state.due)
     return []
   if state.boundary >= state.repeat_until or state.is_at_end:
     turn.set(repeat_until=-1, due=state.boundary + turn.settings.stride)

@@ -236,6 +236,8 @@ def _on_start(turn: Turn, message: m.Start) -> None:
     turn.expect_budget(message.global_step)
     if message.progress is not None:
       progress.on_start(turn, message.progress, message.idle)
+    elif turn.settings.token_budget > 0:
+      message = progress.begin_estimate(turn, message)
     # What a checkpoint held as pending, and no newer value has replaced.
     turn.set(
       carried=sum(

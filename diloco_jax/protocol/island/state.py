@@ -47,6 +47,7 @@ class Incoming(Record):
   named: m.CaptureId | None
   stride: int
   handle: int
+  tokens: int = 0  # See `messages.Broadcast`.
   staged: bool = False
   mode: str = ''  # how it is prepared to be adopted
   capture: m.CaptureId | None = None  # whose Δ_c is in it
@@ -140,6 +141,9 @@ class IslandState(Record):
   given: int = 0  # incarnation that the coordinator of several shards gave it
   pace: m.Pace | None = None  # The syncer's last word on the run's progress.
   progress: m.Progress = m.Progress(0.0, 0.0)  # At the last boundary.
+  # Its global step minus its own step, if it estimates the progress itself.
+  global_offset: int | None = None
+  anchor_tokens: int = 0  # Of the first fragment; see `messages.Broadcast`.
   rolled_back: bool = False  # The model has lost merges since `pace`.
   data: m.DataSet | None = None
   boundary_at: float = 0.0  # When the training loop last asked for a plan.
@@ -163,7 +167,19 @@ class IslandState(Record):
     """Whether an island on a fixed schedule takes no further step."""
     if self.closing and self.settings.shares_budget:
       return True
-    return self.draining or 0 <= self.stop_step <= self.boundary
+    has_last_step = 0 <= self.stop_step <= self.boundary
+    return self.draining or has_last_step or self._holds_token_budget
+
+  @property
+  def _holds_token_budget(self) -> bool:
+    """Whether its anchor shows that the syncer is about to end a run in lock step."""
+    settings = self.settings
+    return (
+      0 < settings.token_budget <= self.anchor_tokens
+      and settings.repeats_lost_steps
+      and settings.fragments == 1
+      and not settings.shares_budget
+    )
 
   @property
   def epochs(self) -> float:

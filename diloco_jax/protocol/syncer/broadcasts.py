@@ -172,6 +172,7 @@ def broadcast(turn: Turn, island: s.Island, fragment: int) -> None:
       stride=stride_of(turn, island) if turn.settings.dylu_min else 0,
       global_step=state.global_step,
       payload=piece.handle,
+      tokens=piece.budget_tokens(turn.settings),
     ),
   )
   sent = {p: x for p, x in island.broadcasts.sent.items() if p != fragment}

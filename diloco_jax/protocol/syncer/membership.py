@@ -322,6 +322,7 @@ def _send_start(turn: Turn, index: int) -> None:
       progress=progress_lib.current(turn)
       if settings.tells_progress or is_shared
       else None,
+      tokens=turn.fragments[0].budget_tokens(settings),
     ),
   )
 

@@ -105,6 +105,7 @@ class Fragment(Record):
   slot: int = -1
   included: Mapping[int, Inclusion] = {}
   steps: int = 0  # Inner steps of all islands that are merged into it.
+  tokens: int = 0  # The tokens of those steps.
   # Of recent contributions: norm, and inner steps in it.
   norms: tuple[tuple[float, int], ...] = ()
   # For each island, the numbers of recent merges to which it had no step to give.
@@ -118,6 +119,11 @@ class Fragment(Record):
   # The update that all islands have repeated; see `guard.consensus`.
   confirmed: Peak = Peak()
   is_stalled: bool = False  # Whether it was named, and has accepted none since.
+
+  def budget_tokens(self, settings: Settings) -> int:
+    """Returns its tokens with a parent run's, or 0 if no budget needs them."""
+    has_budget = settings.token_budget > 0
+    return settings.first_tokens + self.tokens if has_budget else 0
 
   def own_merge(self, island: 'Island') -> Inclusion | None:
     """Returns the last merge that included this incarnation of an island."""
@@ -387,9 +393,25 @@ class SyncerState(Record):
     if settings.mode == 'each':
       return settings.first_step + int(self.slots.steps_done)
     ahead = settings.stride - settings.first_stride
-    return settings.first_step + max(
-      0, self.slots.slots_done * settings.stride - ahead
-    )
+    steps = max(0, self.slots.slots_done * settings.stride - ahead)
+    if settings.data_parallel and settings.token_budget > 0:
+      # That budget can cut a slot short.
+      steps = min(steps, round(self.slots.steps_done))
+    return settings.first_step + steps
+
+  @property
+  def end_step(self) -> int | None:
+    """The global step at which the first budget will end the run, once known."""
+    settings = self.settings
+    if settings.token_budget <= 0:
+      return self.length
+    steps = self.global_step - settings.first_step
+    tokens = self.tokens_merged - settings.first_tokens
+    if steps <= 0 or tokens <= 0:
+      return None
+    tokens_left = max(0, settings.token_budget - self.tokens_merged)
+    steps_left = round(steps * tokens_left / tokens)
+    return min(self.length, self.global_step + steps_left)
 
   @property
   def is_ending(self) -> bool:

@@ -56,6 +56,7 @@ class Made(NamedTuple):
   shares: tuple[Share, ...] = ()
   included: Mapping[int, Inclusion] = {}
   steps: int = 0  # Inner steps of all islands that are merged into it.
+  tokens: int = 0  # The tokens of those steps.
   # The norm and the steps of each island's largest update until then.
   references: Mapping[int, tuple[float, int]] = {}
 
@@ -437,6 +438,7 @@ class Reader:
         shares=tuple(shares),
         included=included,
         steps=steps,
+        tokens=mine[-1].tokens + sum(x.token_params for x in shares) // size,
         references=references,
       )
     )

@@ -243,6 +243,7 @@ def make_trainer(
   placed: list[PyTree] = []  # A reference to the trainer would keep it alive.
   inner, branched = progress.inner_schedule(run)
   is_part = method_lib.is_part(inner.optimizer)
+  has_own_length = 'inner.total_steps' in run.given
   trainer = Trainer(
     task,
     inner,
@@ -252,10 +253,9 @@ def make_trainer(
     devices=devices,
     frozen=lambda: frozen_params(run, task, workdir, placed[0]),
     steps=run.steps,
-    steps_may_change=(
-      run.counts_epochs or bool(run.method and run.sync.token_budget > 0)
-    )
-    and 'inner.total_steps' not in run.given,
+    steps_may_change=(run.counts_epochs and not has_own_length)
+    or bool(run.method and run.follows_tokens),
+    follows_tokens=run.follows_tokens,
     tensors=run.sync.tensors,
     initial=lambda: initial_params(warm_start.located(run), task, workdir),
     branched=branched,

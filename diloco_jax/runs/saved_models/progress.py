@@ -23,11 +23,9 @@ _ALIASES = 'digests.json'
 
 def _schedule_step(run: RunConfig, step: int, tokens: int) -> int:
   """A schedule that is as long as the run ends with its token budget."""
-  budget = run.sync.token_budget
-  is_scaled = run.inner.total_steps == run.steps and budget > 0
-  if not is_scaled or step < run.inner.warmup_steps:
+  if not run.follows_tokens or step < run.inner.warmup_steps:
     return step
-  return max(step, tokens * run.steps // budget)
+  return max(step, tokens * run.steps // run.sync.token_budget)
 
 
 def inner_schedule(run: RunConfig) -> tuple[InnerOptions, Branched]:

@@ -113,7 +113,8 @@ class Supervisor(Observer):
     if losses := [x.state.loss for x in live if x.state.loss is not None]:
       parts.append(f'training loss {sum(losses) / len(losses):.4g}')
     parts.append(f'{logs.duration_text(world.kernel.now)} simulated')
-    if step > first_step:
-      left_s = (now - began) * max(0, state.length - step) / (step - first_step)
+    if step > first_step and state.end_step is not None:
+      steps_left = max(0, state.end_step - step)
+      left_s = (now - began) * steps_left / (step - first_step)
       parts.append(f'about {logs.duration_text(left_s)} of wall time left')
     return ', '.join(parts)

@@ -115,4 +115,30 @@ class LostStepsAreRepeated(WorkChecker):
       self.fail(f'{at.who} starts at step {done} with only {left} steps to go')
 
 
-CHECKERS = (BudgetIsKept, DrainNeedsNoSteps, LostStepsAreRepeated)
+class SchedulesFollowTheTokens(WorkChecker):
+  """A token budget does not end a run whose schedules are still near their start."""
+
+  def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
+    super().__init__(settings, books, rounds)
+    self._fraction = 0.0  # The most with which any island has taken a step.
+
+  def island_does_step_plan(self, at: Moment, plan: a.StepPlan) -> None:
+    del at
+    if plan.progress is not None:
+      self._fraction = max(self._fraction, plan.progress.fraction)
+
+  def syncer_notes_draining(
+    self, at: Moment, note: Mapping[str, object]
+  ) -> None:
+    # The last merge of a short run can hold most of its tokens.
+    is_long = at.new.merges >= 4 * self.settings.fragments
+    if note['reason'] == 'token_budget' and is_long and self._fraction < 0.5:
+      self.fail(f'the budget is spent at a progress of {self._fraction:.2f}')
+
+
+CHECKERS = (
+  BudgetIsKept,
+  DrainNeedsNoSteps,
+  LostStepsAreRepeated,
+  SchedulesFollowTheTokens,
+)

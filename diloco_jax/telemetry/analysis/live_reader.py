@@ -420,15 +420,16 @@ class RunView:
     return (self.syncer or {}).get('steps', steps)
 
   def left_s(self, steps: int) -> float | None:
-    """Seconds until `steps` global steps at the present pace."""
-    if len(self._global_steps) < 2:
+    """Returns the seconds until the first budget ends, at the present pace."""
+    end_step = (self.syncer or {}).get('end_step', self.length(steps))
+    if end_step is None or len(self._global_steps) < 2:
       return None
     (_, first), (t1, last) = self._global_steps[0], self._global_steps[-1]
     # While islands compile the step stands, which says nothing of the pace.
     t0 = max(t for t, step in self._global_steps if step == first)
     if last <= first or t1 <= t0:
       return None
-    return max(0, self.length(steps) - last) * (t1 - t0) / (last - first)
+    return max(0, end_step - last) * (t1 - t0) / (last - first)
 
   # One line each.
 

@@ -63,6 +63,18 @@ class RunViewTest(absltest.TestCase):
       view.poll()
       self.assertAlmostEqual(view.left_s(first + 24), 10.0)
 
+  def test_the_time_left_ends_with_the_token_budget(self):
+    path = self.workdir / 'metrics' / 'syncer.jsonl'
+    path.parent.mkdir(parents=True)
+    for end_step, left_s in (24, 10.0), (None, None):
+      rows = [
+        {'t_s': t, 'global_step': 2 * t, 'end_step': end_step} for t in range(3)
+      ]
+      path.write_bytes(b''.join(map(jsonl.encode_line, rows)))
+      view = live_reader.RunView(self.workdir)
+      view.poll()
+      self.assertEqual(view.left_s(1000), left_s)
+
   def test_a_folder_named_from_here(self):
     synthetic.write_run(self.workdir)
     with contextlib.chdir(self.workdir.parent):

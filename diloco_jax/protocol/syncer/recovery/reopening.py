@@ -60,6 +60,7 @@ def reopen(turn: Turn) -> None:
       slot=made[-1].slot,
       included=made[-1].included,
       steps=made[-1].steps,
+      tokens=made[-1].tokens,
       peaks={k: s.Peak(*x) for k, x in made[-1].references.items()},
       first=made[-1].version,
       same_as_first=frozenset(

@@ -6,7 +6,6 @@ and later if it stands still.
 """
 
 from collections.abc import Callable, Mapping
-import dataclasses
 import functools
 import operator
 from typing import Any, Protocol
@@ -38,11 +37,9 @@ class Clock:
 
 
 @functools.cache
-def _but_payload(cls: type) -> Callable[[m.Message], tuple[Any, ...]]:
-  """All fields but `payload`, the last one of each message that has one."""
-  *names, last = cls.__slots__
-  assert last == 'payload', cls
-  return operator.attrgetter(*names)
+def _fields(cls: type) -> tuple[Callable[[m.Message], tuple[Any, ...]], int]:
+  """Returns a getter of a message's fields, and the position of its `payload`."""
+  return operator.attrgetter(*cls.__slots__), cls.__slots__.index('payload')
 
 
 class Environment(Protocol):
@@ -157,9 +154,10 @@ class Host:
     if value is None:
       return message
     cls = type(message)
-    if cls is m.Donation:  # Its payload is not its last field.
-      return dataclasses.replace(message, payload=self.keep(value))
-    return cls(*_but_payload(cls)(message), self.keep(value))
+    get_fields, position = _fields(cls)
+    fields = list(get_fields(message))  # `dataclasses.replace` is far slower.
+    fields[position] = self.keep(value)
+    return cls(*fields)
 
   def keep(self, value: Any) -> int:
     self._handles += 1
