@@ -10,6 +10,7 @@ from diloco_jax.protocol import settings as settings_lib
 from diloco_jax.protocol.syncer.guard import consensus
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
+from diloco_jax.protocol.syncer.guard import steadiness
 from diloco_jax.runtimes.virtual.engine.compute import ComputeSettings
 from diloco_jax.runtimes.virtual.engine.scenario import Scenario
 from diloco_jax.simulation import swarm
@@ -19,9 +20,9 @@ RESTART = plan.Fault(58.0, plan.CRASH_SYNCER, plan.SYNCER, lasts=2.0)
 OUTLIER = plan.Fault(60.0, plan.BAD_CONTRIBUTION, 0, 30.0, 1, 'outlier')
 
 
-def failure(mode, *faults, growth=1.0, steps=100, **compute):
+def failure(mode, *faults, growth=1.0, steps=100, islands=6, **compute):
   settings = settings_lib.Settings(
-    islands=6, sizes=(4,), fingerprint='f', config_hash='c', period=4, overlap=0,
+    islands=islands, sizes=(4,), fingerprint='f', config_hash='c', period=4, overlap=0,
     steps=steps, mode=mode, limits=swarm.LIMITS,
   )  # fmt: skip
   if mode != settings_lib.EACH:
@@ -70,6 +71,14 @@ def test_a_jump_on_all_islands_is_accepted(mode):
   jump = dict(steps=300, norm_jump_at=9, loss_slopes=(-0.3,) * 6)
   assert failure(mode, **jump) is None
   with mock.patch.object(consensus, 'accepts', return_value=False):
+    assert failure(mode, **jump) == 'SharedRisesAreAccepted'
+
+
+@pytest.mark.parametrize('mode', settings_lib.MODES)
+def test_a_jump_on_a_lone_island_without_a_loss_is_accepted(mode):
+  jump = dict(islands=1, steps=500, norm_jump_at=9)
+  assert failure(mode, **jump) is None
+  with mock.patch.object(steadiness, 'judge', return_value=False):
     assert failure(mode, **jump) == 'SharedRisesAreAccepted'
 
 

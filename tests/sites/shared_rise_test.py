@@ -1,5 +1,6 @@
 """Larger updates become normal only if all islands repeat them with stable losses."""
 
+import dataclasses
 import itertools
 
 import jax
@@ -11,6 +12,7 @@ import pytest
 import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import main
+from diloco_jax.protocol.syncer import membership
 from diloco_jax.telemetry.analysis import summary
 
 pytestmark = pytest.mark.integration
@@ -112,6 +114,48 @@ def test_momentum_does_not_confirm_a_corrupt_batch_of_all_islands(
   assert not lines(result, 'reference_raised')
   # The islands serve a whole quarantine of 60 steps.
   assert not [x for x in lines(result, 'merge') if 4 < x['t_s'] - JUMP < 60]
+
+
+class SlowMomentum(Task):
+  def inner_optimizer(self, options):
+    return optax.sgd(0.003, 0.99)
+
+
+@pytest.fixture
+def without_losses(monkeypatch):
+  """Lets the syncer see no loss, as from a loop that passes none to `step`."""
+  on_report = membership.on_report
+
+  def without_loss(turn, peer, report):
+    on_report(turn, peer, dataclasses.replace(report, loss=None))
+
+  monkeypatch.setattr(membership, 'on_report', without_loss)
+
+
+@pytest.mark.usefixtures('without_losses')
+@pytest.mark.parametrize('preset', PRESETS[:2])
+def test_one_window_confirms_a_lone_island_without_a_loss(preset):
+  result, loss = train(Task(_unfrozen), 1, preset=preset, steps=240)
+  assert loss < 0.01
+  raised = [x['t_s'] - JUMP for x in lines(result, 'reference_raised')]
+  assert len(raised) == 4 and 100 < min(raised) <= max(raised) < 120
+  assert not lines(result, 'fragment_stalled')
+
+
+@pytest.mark.usefixtures('without_losses')
+def test_momentum_that_builds_up_is_confirmed_without_a_loss():
+  result, _ = train(SlowMomentum(_unfrozen), 1, steps=300)
+  assert len(lines(result, 'reference_raised')) == 4
+
+
+@pytest.mark.usefixtures('without_losses')
+@pytest.mark.parametrize('field', ['gradient', 'labels'])
+def test_slow_momentum_does_not_spread_a_corrupt_batch_without_a_loss(field):
+  task = SlowMomentum(**{field: lambda lane, step: 1e5 if step == 200 else 1.0})
+  result, loss = train(task, 1, steps=900, **{'sync.fragments': 2})
+  assert not lines(result, 'reference_raised')
+  assert lines(result, 'merge')[-1]['t_s'] > 850
+  assert loss < 0.1
 
 
 def test_one_of_two_islands_confirms_nothing():

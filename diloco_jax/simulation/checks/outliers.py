@@ -15,6 +15,8 @@ from diloco_jax.simulation.checks.work import WorkChecker
 # absent island's updates.
 _FACTOR_PER_STEP = 1e5
 _RESETS_MAX = 4
+_LONE_STEPS_MAX = 300
+_LONE_PERIODS_MAX = 12
 
 
 class OutliersAreRejected(WorkChecker):
@@ -73,13 +75,18 @@ class OutliersAreRejected(WorkChecker):
 
 
 class SharedRisesAreAccepted(WorkChecker):
-  """Islands whose losses fall are not all reset again and again without a merge."""
+  """Islands are not all reset again and again without a merge.
+
+  That holds if their losses fall. A lone island without a loss may need more steps.
+  """
 
   def __init__(self, settings: Settings, books: Books, rounds: RoundBook):
     super().__init__(settings, books, rounds)
     # By island and incarnation, since the syncer's last merge or start.
     self._resets: collections.Counter[tuple[int, int]] = collections.Counter()
     self._since = (0, 0)
+    # Also since then, the step of each one's first reset without a loss or a peer.
+    self._first_steps: dict[tuple[int, int], int] = {}
 
   def syncer_notes_quarantined(
     self, at: Moment, note: Mapping[str, int]
@@ -88,7 +95,16 @@ class SharedRisesAreAccepted(WorkChecker):
     if self._since != (state.incarnation, state.merges):
       self._since = state.incarnation, state.merges
       self._resets.clear()
-    health = state.islands[note['island']].health
+      self._first_steps.clear()
+    island = state.islands[note['island']]
+    health = island.health
+    is_alone = self.settings.indices == 1
+    if is_alone and health.losses is None and health.refusal == 'outlier':
+      key = island.id, island.incarnation
+      first_step = self._first_steps.setdefault(key, island.report.step)
+      steps = island.report.step - first_step
+      if steps > _LONE_STEPS_MAX + _LONE_PERIODS_MAX * self.settings.period:
+        self.fail(f'the only island has been reset for {steps} steps')
     learns = health.losses and health.losses.mean <= health.losses.first
     if learns and health.refusal == 'outlier':
       self._resets[note['island'], note['incarnation']] += 1

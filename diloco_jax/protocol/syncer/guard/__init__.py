@@ -5,7 +5,7 @@ A contribution passes three checks, of which only the first two can reject it:
 1. `problem` checks its header when it arrives (`validity`).
 2. The driver decodes it, and rejects a wrong shape or type. Then `inspect` checks its
    norm, and rejects NaN, infinity and extreme outliers (`outliers`), unless all
-   islands have repeated them (`consensus`).
+   islands have repeated them (`consensus`, `steadiness`).
 3. `judge` compares it with its peers when the round closes, and may lower its weight
    (`weighting`). The updates that keep their weight set the `references`.
 
@@ -51,7 +51,8 @@ def rejection(turn: Turn, c: m.Contribution, norm: float) -> str:
     return 'nonfinite'
   if not turn.settings.guards:
     return ''
-  if not outliers.is_rejected(turn, c, norm):
+  is_outlier = outliers.is_rejected(turn, c, norm)
+  if not is_outlier and not consensus.doubts(turn, c, norm):
     return ''
   return '' if consensus.accepts(turn, c, norm) else 'outlier'
 

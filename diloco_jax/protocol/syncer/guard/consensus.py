@@ -8,7 +8,8 @@ A rise is *shared* if the fragment's last update from every live island was reje
 as an outlier. The islands are then reset without the wait of a quarantine. An island
 *repeats* the rise if its first update of the fragment after a reset, which comes from
 new batches, is rejected too. Once all have done so with stable training losses, the
-smallest repeat counts as a peak. One reset serves all fragments.
+smallest repeat counts as a peak. One reset serves all fragments. If a lone island's
+losses are unknown, the sizes of its repeats stand in for them; see `steadiness`.
 
 The state is `Island.evidence`, and `Fragment.confirmed` and `is_stalled`. It is not
 logged, because the next merge raises the peaks, which are.
@@ -21,34 +22,41 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.syncer import state as s
 from diloco_jax.protocol.syncer.guard import outliers
 from diloco_jax.protocol.syncer.guard import references
+from diloco_jax.protocol.syncer.guard import steadiness
 from diloco_jax.protocol.syncer.turn import Turn
 
 # The first losses after a reset may be those of steps that were already running.
 _RESET_LOSSES = 4
 
 
+def doubts(turn: Turn, c: m.Contribution, norm: float) -> bool:
+  """Returns whether an update that is no outlier must be judged like one."""
+  is_large = steadiness.is_still_large(turn, c, norm)
+  return is_large and _is_alone_without_losses(turn, c)
+
+
 def accepts(turn: Turn, c: m.Contribution, norm: float) -> bool:
   """Records an outlier, and returns whether such updates have become normal."""
   _record(turn, c, norm)
   fragment = c.fragment
-  islands = [
-    x
-    for x in turn.islands.values()
-    if (x.status == s.LIVE and not x.is_evaluator)
-    or (x.status == s.QUARANTINED and x.evidence.rejections)
-  ]
+  islands = _witnesses(turn)
   is_shared = all(fragment in x.evidence.rejections for x in islands)
   if not islands or not is_shared:
     return False
   is_stable = _are_losses_stable(turn, islands)
   is_repeated = all(fragment in x.evidence.repeats for x in islands)
-  may_be_healthy = is_stable or (len(islands) > 1 and not is_repeated)
+  is_undecided = len(islands) > 1 and not is_repeated
+  if _is_alone_without_losses(turn, c):
+    verdict = steadiness.judge(turn, c, norm)
+    is_stable = bool(verdict)
+    is_undecided = verdict is None
+  may_be_healthy = is_stable or is_undecided
   for x in islands:
     turn.update_island(x.id, 'evidence', skips_wait=may_be_healthy)
   if is_repeated and is_stable:
     _confirm(turn, c, islands)
     return not outliers.is_rejected(turn, c, norm)
-  if is_repeated:
+  if is_repeated and not is_undecided:
     _warn(turn, fragment)
   if may_be_healthy:
     # The accepted updates of other fragments must not prevent the reset.
@@ -57,6 +65,16 @@ def accepts(turn: Turn, c: m.Contribution, norm: float) -> bool:
     offences = max(island.trust.offences, earlier)
     turn.update_island(c.island, 'trust', offences=offences)
   return False
+
+
+def _witnesses(turn: Turn) -> list[s.Island]:
+  """Returns the islands that must all show a rise."""
+  return [
+    x
+    for x in turn.islands.values()
+    if (x.status == s.LIVE and not x.is_evaluator)
+    or (x.status == s.QUARANTINED and x.evidence.rejections)
+  ]
 
 
 def _record(turn: Turn, c: m.Contribution, norm: float) -> None:
@@ -82,18 +100,24 @@ def _record(turn: Turn, c: m.Contribution, norm: float) -> None:
   )
 
 
+def _is_alone_without_losses(turn: Turn, c: m.Contribution) -> bool:
+  """Returns whether neither a peer nor a loss can show that an update is corrupt."""
+  if [x.id for x in _witnesses(turn)] != [c.island]:
+    return False
+  island = turn.islands[c.island]
+  step = island.evidence.unknown_loss_step
+  recent = turn.limits.offences_max * turn.settings.period
+  has_gap = step is not None and island.report.step - step <= recent
+  is_unknown = has_gap or island.health.losses is None
+  return is_unknown and not outliers.has_diverged(island)
+
+
 def _are_losses_stable(turn: Turn, islands: Sequence[s.Island]) -> bool:
   """Returns whether the median training loss has not doubled, or is only rescaled.
 
-  Several islands confirm each other even if they report no loss. On a single one,
-  momentum can repeat a corrupt gradient, so its recent losses must be known.
+  Several islands confirm each other even if they report no loss.
   """
   losses = [x.health.losses for x in islands if x.health.losses]
-  if len(islands) == 1:
-    step = islands[0].evidence.unknown_loss_step
-    recent = turn.limits.offences_max * turn.settings.period
-    if step is not None and islands[0].report.step - step <= recent:
-      return False
   if not losses:
     return len(islands) > 1
   # A first loss is that of one batch, and can be low by chance.
@@ -149,6 +173,7 @@ def _forget(turn: Turn, index: int, fragment: int) -> None:
     untried=evidence.untried - {fragment},
     trial_step=None,
     repeats={p: x for p, x in evidence.repeats.items() if p != fragment},
+    sizes={p: x for p, x in evidence.sizes.items() if p != fragment},
   )
 
 
@@ -172,6 +197,7 @@ def on_reset(turn: Turn, island: s.Island) -> None:
       untried=frozenset(range(len(turn.fragments))),
       reset_losses=(),
     )
+    steadiness.on_reset(turn, island)
 
 
 def on_report(turn: Turn, before: s.Island, report: m.Report) -> None:

@@ -29,6 +29,13 @@ class Peak(NamedTuple):
   merges: int = 0
 
 
+class Size(NamedTuple):
+  """The last inner step of an update, and the logarithm of its norm per step."""
+
+  step: int
+  log_norm: float
+
+
 class Trust(Record):
   """The guard's verdicts on one island.
 
@@ -57,6 +64,9 @@ class Evidence(Record):
     unknown_loss_step: Its newest reported step that had no finite loss.
     reset_losses: Its first losses after that reset, with None for an unknown one.
     trial_step: The first step of its first update after a reset.
+    sizes: The sizes of each fragment's first updates after its resets, while only
+      those can show that it is healthy; see `guard.steadiness`.
+    is_steady: Whether they have shown that since its last reset.
   """
 
   rejections: Mapping[int, int] = {}
@@ -66,6 +76,8 @@ class Evidence(Record):
   unknown_loss_step: int | None = None
   reset_losses: tuple[float | None, ...] = ()
   trial_step: int | None = None
+  sizes: Mapping[int, tuple[Size, ...]] = {}
+  is_steady: bool = False
 
 
 class Health(Record):
