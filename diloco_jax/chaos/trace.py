@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from diloco_jax.chaos import trace_file
 from diloco_jax.chaos.trace_file import Row
+from diloco_jax.protocol import parts as parts_lib
 
 CHANGES_MAX = 200_000
 
@@ -148,7 +149,7 @@ def _changes(path: str, data: bytes) -> tuple[Change, ...]:
 class _Indices:
   """The island indices that no machine is using."""
 
-  def __init__(self, limit: float) -> None:
+  def __init__(self, limit: float, parts: int = 0) -> None:
     self.kept: dict[
       str, int
     ] = {}  # For absent machines, the longest absent first.
@@ -156,9 +157,13 @@ class _Indices:
     self.reassigned = 0
     self._count = 0
     self._limit = limit
+    self._parts = parts
 
-  def take(self) -> int | None:
+  def take(self, present: Iterable[int]) -> int | None:
     """Returns an index for a newcomer, or None if all are in use."""
+    if vacant := parts_lib.vacant(present, self._parts):
+      if (index := self._take_of(vacant)) is not None:
+        return index
     if self.free:
       return heapq.heappop(self.free)
     if self._count < self._limit:
@@ -168,6 +173,18 @@ class _Indices:
       return None
     self.reassigned += 1
     return self.kept.pop(next(iter(self.kept)))
+
+  def _take_of(self, vacant: frozenset[int]) -> int | None:
+    """Returns an index with one of these parts, by the same preferences."""
+    end = int(min(self._limit, self._count + self._parts))
+    unused = [*self.free, *range(self._count, end)]
+    if fitting := [k for k in unused if k % self._parts in vacant]:
+      index = min(fitting)
+      self._count = max(self._count, index + 1)
+      self.free = sorted(k for k in unused if k != index and k < self._count)
+      return index
+    names = [x for x, k in self.kept.items() if k % self._parts in vacant]
+    return self.kept.pop(names[0]) if names else None
 
 
 def _placed(
@@ -201,7 +218,10 @@ def _placed(
       if name in waiting and name in indices.kept:
         del waiting[name]
         islands[name] = Stay(at, math.inf, indices.kept.pop(name))
-    while waiting and (index := indices.take()) is not None:
+    while waiting:
+      index = indices.take(x.island for x in islands.values())
+      if index is None:
+        break
       islands[waiting.popitem(last=False)[0]] = Stay(at, math.inf, index)
   yield from islands.values()
 
@@ -212,6 +232,7 @@ def load(
   limit: int = 0,
   keeps_indices: bool = True,
   indexes_names: bool = True,
+  parts: int = 0,
 ) -> tuple[Stay, ...]:
   """Returns the stays of a trace, sorted by their beginning.
 
@@ -221,13 +242,14 @@ def load(
     limit: The number of island indices, or 0 for no limit.
     keeps_indices: Whether a machine that returns has its earlier index.
     indexes_names: Whether each machine has its own index, if `limit` allows that.
+    parts: Those of an upload filter. A newcomer takes an index with a vacant one.
 
   Raises:
     UserError: The file cannot be read, is ambiguous or has no machine.
   """
   changes = _changes(path, trace_file.read(path))
   reuses = not indexes_names or limit < len({x.machine for x in changes})
-  indices = _Indices(limit or math.inf)
+  indices = _Indices(limit or math.inf, parts)
   stays = sorted(_placed(changes, indices, keeps_indices, reuses))
   if not stays:
     raise trace_file.error(path, 0, 'no machine', 'at least one')

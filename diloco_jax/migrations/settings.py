@@ -150,6 +150,11 @@ class Migrated:
     'Whether the schedule has followed `sync.token_budget`, if the run has one. If not,'
     ' its learning rate has decayed only with `steps`.',
   )
+  fills_parts: bool = setting(
+    True,
+    'Whether a new machine of a trace takes a vacant part of an upload filter. If not,'
+    " the run's checkpoints refer to indices that were chosen regardless of the filter.",
+  )
   revision: int = setting(_VERSION_0_10, 'Part of the configuration hash.')
   preemptible: bool = setting(True, 'Part of the configuration hash.')
   adaptive_timeouts: bool = setting(True, 'Part of the configuration hash.')
@@ -203,6 +208,8 @@ def upgraded(
   flat.setdefault('migrated.samples_rows', False)
   flat.setdefault('migrated.runs_as_written', False)
   flat.setdefault('migrated.keeps_token_budget', not _ignored_budget(flat))
+  has_parts = flat.get('sync.upload_filter') and flat.get('chaos_speedup')
+  flat.setdefault('migrated.fills_parts', not has_parts)
   given = flat.get('given', [])
   if 'inner.lr_reason' not in stored and isinstance(given, list):
     chosen = (k for k, x in _CONSTANTS.items() if flat.get(k, x) != x)

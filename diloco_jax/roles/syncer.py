@@ -96,7 +96,7 @@ class Syncer:
       UserError: a snapshot of another run, or a tape that no syncer wrote.
     """
     self._task, self._workdir = task, workdir
-    self._whole = planned
+    self._whole = planned = assembly.with_parts(planned)
     self._model = shards.model_folder(planned, workdir, shard)
     resume = resume_lib.Resume(planned, task, workdir, run_id, shard)
     planned = shards.of(planned, shard)
@@ -371,6 +371,7 @@ class Syncer:
         for k, x in state.islands.items()
         if k >= 0 and x.status not in (s.LAPSED, s.LEFT)
       ],
+      **({'lost': _lost_islands(state)} if state.settings.parts else {}),
       **self._store.statistics.row(),
       **({'loss': sum(losses) / len(losses)} if losses else {}),
       **({'waiting_for': wait} if wait else {}),
@@ -381,6 +382,15 @@ class Syncer:
       period_steps=self._pace.update(state.merges, steps),
       **fields,
     )
+
+
+def _lost_islands(state: s.SyncerState) -> list[int]:
+  """Returns the islands that have timed out or left, whose parts `invite` fills."""
+  return [
+    k
+    for k, x in state.islands.items()
+    if k >= 0 and x.status in (s.LAPSED, s.LEFT)
+  ]
 
 
 def _keeper(planned: assembly.Layout, workdir: pathlib.Path) -> Any:

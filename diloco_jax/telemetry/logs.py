@@ -194,6 +194,19 @@ def stall_of(line: Row) -> str:
   )
 
 
+def _vacant_parts(line: Row) -> str:
+  """Returns the sentence for a change of the parts that have no island."""
+  vacant = line.get('vacant', ())
+  if not vacant:
+    return 'every part of the upload filter has an island again'
+  noun = 'part' if len(vacant) == 1 else 'parts'
+  return (
+    f'{PREFIX}no island trains {noun} {", ".join(map(str, vacant))} of the upload'
+    f' filter, where island k has the part k % {line.get("parts")}; restart an island,'
+    ' or add one'
+  )
+
+
 def is_routine(line: Row) -> bool:
   """Returns whether this is a contribution that merely missed its round."""
   return line['kind'] == 'refused' and line.get('reason') in messages.UNJUDGED
@@ -274,6 +287,7 @@ SENTENCES: dict[str, Callable[[Row], str]] = {
     ' because all islands have repeated them'
   ),
   'fragment_stalled': lambda x: PREFIX + stall_of(x),
+  'parts_vacant': _vacant_parts,
   'island_warning': lambda x: PREFIX + warning_of(x),
   'checkpoint_unused': lambda x: (
     f'{PREFIX}data parallelism continues from the model of step'
@@ -496,6 +510,7 @@ def decide_warnings(line: Mapping[str, Any]) -> None:
     'island_warning',
     'fragment_stalled',
     'checkpoint_unused',
+    'parts_vacant',
   ):
     tell(WARNING, SENTENCES[line['kind']](line).removeprefix(PREFIX))
 

@@ -17,6 +17,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
 from diloco_jax.launch import skypilot
+from diloco_jax.protocol import parts
 from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.directory import checkpoints
 from diloco_jax.runs.directory import discovery
@@ -50,20 +51,27 @@ def _next_serial(known: list[Participant]) -> int:
 
 
 def _free_island(
-  workdir: pathlib.Path, count: int, known: list[Participant]
+  workdir: pathlib.Path, run: RunConfig, known: list[Participant]
 ) -> int:
-  """Prefers an island that nobody has had, and spares those with the token."""
+  """Prefers a vacant part, and then an island that nobody has had.
+
+  It spares the islands that have joined with the token.
+  """
+  count = run.lanes + run.sync.spare_islands
   rows = jsonl.last_rows(RunDir(workdir).syncer_metrics)
   used = {x.island for x in known}
   taken = {k for row in rows for k in row.get('members', ())} - used
   taken |= {x.island for x in known if not x.revoked}
   used |= RunDir(workdir).island_metrics().keys()
+  present = taken - {k for row in rows for k in row.get('lost', ())}
   if free := set(range(count)) - taken:
     unused = sorted(free - used)
     if len(unused) > advertising.ROOM // 2 and _may_be_restored(workdir):
       # Invitations that this copy has forgotten hold the lowest free indices.
-      return secrets.choice(unused[len(unused) // 2 :])
-    return min(free, key=lambda k: (k in used, k))
+      highest = unused[len(unused) // 2 :]
+      return secrets.choice(parts.preferred(highest, present, run.filter_parts))
+    choices = parts.preferred(free, present, run.filter_parts)
+    return min(choices, key=lambda k: (k in used, k))
   got = f'a run whose {count} islands are all taken'
   fix = 'revoke one, or restart the syncer with a larger sync.islands_max'
   raise UserError([Problem(f'--workdir={workdir}', got, '', fix)])
@@ -91,7 +99,7 @@ def issue(
       got, fix = f'{name}, who is invited already', 'revoke that one first'
       raise UserError([Problem('--name', got, '', fix)])
     who = Participant(
-      _free_island(workdir, run.lanes + run.sync.spare_islands, known),
+      _free_island(workdir, run, known),
       _next_serial(known),
       name,
       corpora=corpora,

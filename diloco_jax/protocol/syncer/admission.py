@@ -2,6 +2,7 @@
 
 from diloco_jax.protocol import actions as a
 from diloco_jax.protocol import messages as m
+from diloco_jax.protocol import parts
 from diloco_jax.protocol import sample_ranges
 from diloco_jax.protocol.settings import RECONFIGURED
 from diloco_jax.protocol.syncer import accounting
@@ -11,6 +12,7 @@ from diloco_jax.protocol.syncer import presence
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import shutdown
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import vacancies
 from diloco_jax.protocol.syncer.data import data_changes
 from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.records.admission import Admission
@@ -126,12 +128,11 @@ def _index(turn: Turn, hello: m.Hello) -> int | None:
   if hello.island >= 0:
     return hello.island
   # Whoever lapsed or left may be about to come back to its place.
-  for status in (None, s.LEFT, s.LAPSED):
-    for index in range(turn.settings.indices):
-      known = turn.islands.get(index)
-      if (known.status if known is not None else None) == status:
-        return index
-  return None
+  free = [k for k in range(turn.settings.indices) if k not in turn.islands]
+  for status in s.LEFT, s.LAPSED:
+    free += sorted(x.id for x in turn.with_status(status) if x.id >= 0)
+  connected = (x.id for x in vacancies.present(turn) if x.peer)
+  return next(iter(parts.preferred(free, connected, turn.settings.parts)), None)
 
 
 def _cut_off(turn: Turn) -> list[s.Island]:

@@ -19,6 +19,7 @@ from diloco_jax.protocol.syncer import reports
 from diloco_jax.protocol.syncer import rounds
 from diloco_jax.protocol.syncer import shutdown
 from diloco_jax.protocol.syncer import state as s
+from diloco_jax.protocol.syncer import vacancies
 from diloco_jax.protocol.syncer.data import epochs
 from diloco_jax.protocol.syncer.data import samples
 from diloco_jax.protocol.syncer.guard import deviation
@@ -228,6 +229,7 @@ def _on_timer(turn: Turn, name: str) -> None:
 
 def _tick(turn: Turn) -> None:
   membership.tick(turn)
+  vacancies.tick(turn)
   samples.tick(turn)
   if turn.settings.pools and turn.state.phase == s.OPEN:
     speeds.classify(turn)

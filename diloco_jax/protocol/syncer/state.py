@@ -325,6 +325,7 @@ class SyncerState(Record):
     seeds: The handles of the initial fragments from an island (`machine`).
     uploads: Contributions outside of rounds, by island and fragment (`uploads`).
     progress: The most progress that any island was told (`progress`).
+    vacant_parts: Those that were last logged as having no island (`vacancies`).
   """
 
   settings: Settings
@@ -344,6 +345,7 @@ class SyncerState(Record):
   seeds: Mapping[int, int] = {}
   uploads: Mapping[int, Mapping[int, Upload]] = {}
   progress: m.Progress = m.Progress(0.0, 0.0)
+  vacant_parts: frozenset[int] = frozenset()
   roster: Roster = Roster()
   first_start: FirstStart = FirstStart()
   totals: RunTotals = RunTotals()

@@ -45,6 +45,7 @@ from diloco_jax.runs.method import outer_rows
 from diloco_jax.runs.method.layout import Layout as Layout
 from diloco_jax.runs.method.layout import layout as layout
 from diloco_jax.runs.method.layout import make_fragments as make_fragments
+from diloco_jax.runs.method.layout import with_parts as with_parts
 from diloco_jax.runs.saved_models import branch_start
 from diloco_jax.runs.saved_models import model_state
 from diloco_jax.runs.saved_models import progress

@@ -109,6 +109,7 @@ def warn(workdir: pathlib.Path, summary: Row, *, was_watched: bool) -> None:
   texts += (
     summary_lib.nonfinite_loss(summary),
     *summary.get('site_warnings', ()),
+    *summary_lib.vacancy_warnings(summary),
   )
   if not was_watched:
     texts += summary_lib.stall_warnings(summary)

@@ -3,6 +3,7 @@
 This needs no task, so that `connect` imports neither models nor data loaders.
 """
 
+import dataclasses
 from typing import NamedTuple
 
 import jax
@@ -49,6 +50,18 @@ def layout(run: RunConfig, param_shapes: PyTree) -> Layout:
     run, partition.sizes, partition.fingerprint
   )
   return Layout(run, partition, settings, messages)
+
+
+def with_parts(planned: Layout) -> Layout:
+  """Returns the syncer's layout, which knows if islands upload different parts."""
+  uploads = methods.uploads(planned.run, planned.partition)
+  masks = (x for own in uploads.masks for x in own.values()) if uploads else ()
+  if all((x == x[0]).all() for x in masks):
+    return planned
+  parts = planned.run.filter_parts
+  return planned._replace(
+    settings=dataclasses.replace(planned.settings, parts=parts)
+  )
 
 
 def design(

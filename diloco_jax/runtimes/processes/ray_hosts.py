@@ -17,6 +17,7 @@ from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import accelerators
 from diloco_jax.host import credentials
+from diloco_jax.protocol import parts
 from diloco_jax.runtimes.processes import hosts
 from diloco_jax.runtimes.processes import ray_cluster
 from diloco_jax.runtimes.processes.hosts import Tell
@@ -110,6 +111,8 @@ class RayHosts(hosts.Hosts):
     """
     self._cluster = cluster
     self._wait_s = run.launch.ray_wait_s
+    self._parts = run.filter_parts
+    self._given_back: set[Role] = set()
     self._needs = needs(run, cluster.resources())
     self.has_accelerators = all(
       x.topology or 'GPU' in x.resources
@@ -161,6 +164,7 @@ class RayHosts(hosts.Hosts):
   def give_back(self, role: str, index: int) -> None:
     """See `hosts.Hosts`."""
     self._reserved[role, index].release()
+    self._given_back.add((role, index))
 
   def has_room(self, role: str, index: int) -> bool:
     """See `hosts.Hosts`."""
@@ -176,7 +180,30 @@ class RayHosts(hosts.Hosts):
       self._reserved[key] = self._cluster.reserve(self._needs[key])
       self._leaving.discard(key)
       self._processes.pop(key, None)
+    is_spare = role == ISLAND and 0 < self._parts <= index
+    if is_spare and self._reserved[key].is_ready():
+      self._pass_to_vacant_part(index)
     return self._reserved[key].is_ready()
+
+  def _pass_to_vacant_part(self, index: int) -> None:
+    """Swaps a spare island's resources with the request of one that is needed more."""
+    others = {
+      k: x
+      for (role, k), x in self._reserved.items()
+      if role == ISLAND and k != index and (role, k) not in self._given_back
+    }
+    present = [k for k, x in others.items() if not x.is_lost and x.is_ready()]
+    waiting = [
+      k
+      for k in others
+      if k not in present
+      and self._needs[ISLAND, k] == self._needs[ISLAND, index]
+    ]
+    chosen = parts.preferred([index, *waiting], present, self._parts)[0]
+    if chosen != index:
+      self._reserved[ISLAND, chosen] = self._reserved[ISLAND, index]
+      self._reserved[ISLAND, index] = others[chosen]
+      self._leaving.discard((ISLAND, chosen))
 
   def _note_trouble(self, key: Role) -> None:
     trouble = self._reserved[key].trouble

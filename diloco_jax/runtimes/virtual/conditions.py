@@ -81,6 +81,7 @@ def pool(run: RunConfig) -> tuple[trace.Stay, ...]:
     run.chaos_speedup,
     run.places,
     indexes_names=run.migrated.indexes_names,
+    parts=run.filter_parts if run.migrated.fills_parts else 0,
   )
 
 

@@ -161,7 +161,7 @@ class Records(Observer):
       if self._brief and kind == 'lapsed':
         # The summary tells a partition from a freeze by the island's last row.
         self._end_row(island_name(fields['island']))
-      if kind == 'checkpoint_unused':
+      if kind in ('checkpoint_unused', 'parts_vacant'):
         logs.decide_warnings({'kind': kind, **dict(fields)})
     if isinstance(new, s.SyncerState):
       if self._now >= self._row_at:

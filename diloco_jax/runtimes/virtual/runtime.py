@@ -120,7 +120,7 @@ class Virtual(execution_lib.Runtime):
 
   def train(self, execution: Execution) -> Ending:
     run, task, folder, *_ = execution
-    planned = self._checked.planned
+    planned = assembly.with_parts(self._checked.planned)
     _tell_of_trace(run)
     pooled = assembly.with_workers(run, task)
     contents = Contents(

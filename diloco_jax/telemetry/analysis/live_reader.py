@@ -30,6 +30,7 @@ from diloco_jax.telemetry.analysis import live_islands
 from diloco_jax.telemetry.analysis import sites
 from diloco_jax.telemetry.analysis import sketches
 from diloco_jax.telemetry.analysis import totals
+from diloco_jax.telemetry.analysis import vacancies
 from diloco_jax.telemetry.display import preparation
 from diloco_jax.telemetry.event_log import shards as shards_lib
 from diloco_jax.telemetry.event_log import tape_segments
@@ -57,12 +58,12 @@ TOLD = (
   'checkpoint_unused',
   'pace_warning', 'quorum_warning', 'draining', 'reopened', 'preempted',
   'finished', 'island_warning', 'data_plan', 'waiting_for_data', 'data_changed',
-  'reference_raised', 'fragment_stalled',
+  'reference_raised', 'fragment_stalled', 'parts_vacant',
 )  # fmt: skip
 
 _CACHE = state_cache.StateCache(
   accounting, contributions, faults, goodput, history, live_islands, messages,
-  sample_ranges, samples, shards_lib, sites, sketches, totals,
+  sample_ranges, samples, shards_lib, sites, sketches, totals, vacancies,
   sys.modules[__name__],
 )  # fmt: skip
 # The attributes of a `RunView` that follow from the lines it has read.

@@ -18,6 +18,7 @@ from diloco_jax.telemetry.analysis import overview
 from diloco_jax.telemetry.analysis import reader
 from diloco_jax.telemetry.analysis import token_use
 from diloco_jax.telemetry.analysis import totals as totals_lib
+from diloco_jax.telemetry.analysis import vacancies
 from diloco_jax.telemetry.analysis.history import TRAFFIC
 from diloco_jax.telemetry.analysis.history import History
 from diloco_jax.telemetry.event_log import shards
@@ -54,6 +55,7 @@ def summary_of(
   slow = contributions.slow_islands(by_island)
   lost = history.final_merges_lost
   stalled = totals.stalled_fragments()
+  vacant = totals.vacancies.rows()
   unreported = history.traffic(scalars.UNREPORTED)
   status = status or _status(run)
   if status == OK and totals.sites.is_mostly_unread:
@@ -96,6 +98,7 @@ def summary_of(
     'params_digest': _params_digest(run),
     **({'final_merges_lost': lost} if lost else {}),
     **({'stalled_fragments': stalled} if stalled else {}),
+    **({'vacant_parts': vacant} if vacant else {}),
     **({'branch_step': totals.first_step} if totals.first_step else {}),
     **({'resumes': totals.resumes} if totals.resumes else {}),
     **({'spikes': list(history.spikes)} if history.spikes else {}),
@@ -177,12 +180,16 @@ def caveats(summary: Mapping[str, Any]) -> list[str]:
       f'the held-out loss is from step {evaluated}, but the run has reached'
       f' step {reached}'
     )
-  texts += stall_warnings(summary)
+  texts += stall_warnings(summary) + vacancy_warnings(summary)
   return [*texts, *summary.get('site_warnings', ()), *island_warnings(summary)]
 
 
 def stall_warnings(summary: reader.Row) -> list[str]:
   return [logs.stall_of(x) for x in summary.get('stalled_fragments', ())]
+
+
+def vacancy_warnings(summary: reader.Row) -> list[str]:
+  return [vacancies.warning(x) for x in summary.get('vacant_parts', ())]
 
 
 def island_warnings(summary: reader.Row) -> list[str]:

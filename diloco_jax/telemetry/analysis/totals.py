@@ -12,6 +12,7 @@ from diloco_jax.telemetry.analysis import faults
 from diloco_jax.telemetry.analysis import goodput
 from diloco_jax.telemetry.analysis import live_islands
 from diloco_jax.telemetry.analysis import sites
+from diloco_jax.telemetry.analysis import vacancies
 
 Row = dict[str, Any]
 
@@ -64,6 +65,7 @@ class Totals:
     self.live_islands = live_islands.LiveIslands()
     self.timing = goodput.Goodput()
     self.contributions = contributions.Contributions()
+    self.vacancies = vacancies.Vacancies()
 
   def on_tape(self, line: Row) -> None:
     """A decision of the syncer, or of its shard `shard`."""
@@ -72,6 +74,7 @@ class Totals:
       self.timing.on_tape(line)
       self.contributions.on_tape(line)
       self.sites.on_tape(line)
+      self.vacancies.on_tape(line)
       self.live_islands.on_tape(line)
     if kind == 'merge':
       self.merges += 1

@@ -128,6 +128,15 @@ class RoomTest(parameterized.TestCase):
     ray_hosts.RayHosts(cluster, run)
     self.assertEqual(cluster.requested, [{'TPU': 4}] * 12)
 
+  @parameterized.parameters(('parts:own_rows', 1), ('', 2))
+  def test_a_new_node_goes_to_a_vacant_part(self, upload_filter, starts):
+    run = make_run(sync__islands_max=3, sync__upload_filter=upload_filter)
+    found = ray_hosts.RayHosts(Cluster(''), run)
+    for index in 0, 2:  # Island 2 has the part of island 0.
+      found._reserved[ISLAND, index].ready = True
+    with_room = [k for k in (0, 2, 1) if found.has_room(ISLAND, k)]
+    self.assertEqual(with_room, [0, starts])
+
   def one_line(self, run, role=ISLAND):
     found = ray_hosts.RayHosts(Cluster(''), run)
     with self.assertRaises(UserError) as caught:
