@@ -67,8 +67,8 @@ def _is_needed(
     return False
   if want is ALL or _is_below(path, _RELATIVE.config, _RELATIVE.provenance):
     return True
-  if want is CONFIG:
-    return False
+  if want is CONFIG:  # The summary tells whether the run is complete.
+    return _is_below(path, _RELATIVE.summary)
   if want is BRANCH:
     return _is_needed_by_branch(path, step, main)
   if want is METRICS:

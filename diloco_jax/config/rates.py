@@ -2,9 +2,12 @@
 
 The first of these that applies decides:
 
-1. A resumed run keeps its rates, and a run that starts from another takes that one's.
-2. A published model gets the rates for fine-tuning.
+1. A resume keeps its rates. A branch, or a start from an unfinished run, takes that
+   run's rates if it has the same optimizer.
+2. A published model or that of a complete run gets the rates for fine-tuning.
 3. AdamW's rate for the built-in transformer falls with its width.
+
+A start from a complete run never exceeds that run's rates.
 
 docs/presets.md gives the rules, and experiments/studies/rates their evidence.
 """
@@ -22,15 +25,36 @@ from diloco_jax.config import pretrained
 from diloco_jax.config import schema
 from diloco_jax.config import tasks
 from diloco_jax.config.schema import Flat
+from diloco_jax.data import provenance
 from diloco_jax.errors import UserError
+from diloco_jax.host.fs import hub
+from diloco_jax.options import is_path
+from diloco_jax.run_dir import RunDir
 from diloco_jax.scaling_rules import Rate
 
 REASON = 'inner.lr_reason'
 PATHS = 'inner.lr', 'inner.muon_lr'
 _TRANSFORMERS = tasks.LANGUAGE_MODEL, tasks.MASKED_LANGUAGE_MODEL
-# A task object replaces the task that the config names.
-has_own_task = contextvars.ContextVar('has_own_task', default=False)
 _DECLARED = schema.declarations(tasks.LANGUAGE_MODEL)
+
+
+class TaskObject(NamedTuple):
+  """A task that replaces the one that the config names.
+
+  Attributes:
+    name: That of its class.
+    is_text: Whether it derives from a built-in text task.
+    has_optimizer: Whether it has the method `inner_optimizer`.
+  """
+
+  name: str
+  is_text: bool
+  has_optimizer: bool
+
+
+task_object = contextvars.ContextVar[TaskObject | None](
+  'task_object', default=None
+)
 
 
 class Fitted(NamedTuple):
@@ -41,24 +65,73 @@ class Fitted(NamedTuple):
   chosen: tuple[str, ...] = ()
 
 
+def _is_complete(folder: pathlib.Path) -> bool:
+  with contextlib.suppress(UserError):
+    return hub.read_json(RunDir(folder).summary).get('status') == 'ok'
+  return False
+
+
+def _raises_budget(flat: Flat, stored: Flat) -> bool:
+  length = 'data.epochs' if flat.get('data.epochs') else 'steps'
+  if flat[length] > stored.get(length, 0):
+    return True
+  tokens = flat['sync.token_budget']  # It is negative without a limit.
+  stored_tokens = stored['sync.token_budget']
+  return bool(stored_tokens >= 0 and not 0 <= tokens <= stored_tokens)
+
+
+def _tasks_share_optimizer(
+  flat: Flat, stored: Flat, folder: pathlib.Path
+) -> bool:
+  """Returns whether neither task has an optimizer of its own, or both have the same."""
+  run_dir = RunDir(folder)
+  had_optimizer = run_dir.own_optimizer.exists()
+  task = task_object.get()
+  if task is None:
+    # Only the same factory, or a branch, is known to have the same task.
+    is_known = is_path(flat['task']) or bool(flat['branch_from'])
+    return not had_optimizer or (is_known and flat['task'] == stored['task'])
+  if had_optimizer and task.has_optimizer and run_dir.own_task.exists():
+    return run_dir.own_task.read_text('utf-8', 'replace') == task.name
+  return had_optimizer == task.has_optimizer
+
+
+def _is_transformer(flat: Flat) -> bool:
+  task = task_object.get()
+  return flat['task'] in _TRANSFORMERS and (task is None or task.is_text)
+
+
 class Origin(NamedTuple):
   """What a run starts from.
 
   Attributes:
-    stored: The settings of the run that it resumes or continues, if any.
-    source: The `init_from` of that run, or else its own.
+    stored: The settings of the run whose rates it may take, if any.
+    source: The `init_from` of the run that it resumes or continues, or else its own.
     reason: Why a rate of `stored` is used.
+    is_limit: Whether the rates of `stored` are only upper limits.
+    is_complete_transformer: Whether it starts from the built-in transformer of a
+      complete run.
+    is_repeated: Whether the call asks for the result of the complete run `stored`.
   """
 
   stored: Flat
   source: str = ''
   reason: str = ''
+  is_limit: bool = False
+  is_complete_transformer: bool = False
+  is_repeated: bool = False
 
   @classmethod
   def of(cls, flat: Flat, workdir: pathlib.Path | None) -> 'Origin':
+    """Returns the origin of a call with these settings in a run directory."""
     if workdir is not None and pretrained.is_run(workdir):
       stored = pretrained.stored_settings(workdir)
-      return cls(stored, str(stored['init_from']), str(stored[REASON]))
+      return cls(
+        stored,
+        str(stored['init_from']),
+        str(stored[REASON]),
+        is_repeated=_is_complete(workdir) and not _raises_budget(flat, stored),
+      )
     if flat['branch_from']:
       folder = parent.Parent.of(flat['branch_from']).folder()
     elif run := pretrained.source_run(flat['init_from'], with_model=False):
@@ -66,8 +139,24 @@ class Origin(NamedTuple):
     else:
       return cls({}, flat['init_from'])
     stored = pretrained.stored_settings(folder)
-    reason = 'that of the run from which it starts'
-    return cls(stored, str(stored['init_from']), reason)
+    is_complete = not flat['branch_from'] and _is_complete(folder)
+    # A factory may have made the transformer, which alone reads the built-in text.
+    has_read_text = bool(provenance.fingerprint(RunDir(folder).provenance))
+    is_transformer = has_read_text or _is_transformer(flat)
+    return cls(
+      stored if _tasks_share_optimizer(flat, stored, folder) else {},
+      str(stored['init_from']),
+      'that of the run from which it starts',
+      is_limit=is_complete,
+      is_complete_transformer=is_complete and is_transformer,
+    )
+
+  def has_lost_choice(self, path: str, default: float) -> bool:
+    """Returns whether a repeated call leaves open a rate that the run was given."""
+    if not self.is_repeated or path not in self.stored.get('given', ()):
+      return False
+    # Without a reason, no rule has fitted a rate, so this default was in effect.
+    return bool(self.reason) or self.stored[path] != default
 
   @property
   def is_pretrained(self) -> bool:
@@ -91,12 +180,17 @@ def _of_config(flat: Flat) -> dict[str, Rate]:
   return known.get(flat['inner.optimizer'], {})
 
 
-def _stored_rate(origin: Origin, kind: Rate) -> float | None:
-  stored = origin.stored
+def _stored_rate(
+  flat: Flat, stored: Flat, path: str, kind: Rate | None
+) -> float | None:
+  """Returns the rate with which a stored run has driven the same optimizer."""
   if not stored:
     return None
+  reader = 'inner.optimizer' if path in PATHS else 'method'
+  if stored[reader] == flat[reader] and path in stored:
+    return cast(float, stored[path])
   kinds = _of_config(stored) or method_lib.gallery_rates(stored['method'])
-  return next((stored[path] for path, x in kinds.items() if x is kind), None)
+  return next((stored[k] for k, x in kinds.items() if x is kind), None)
 
 
 def _for_fine_tuning(flat: Flat, kind: Rate) -> float:
@@ -114,18 +208,16 @@ def _for_fine_tuning(flat: Flat, kind: Rate) -> float:
   return float(f'{rate / ruled.adam_lr:.2g}')
 
 
-def _fitted(
-  flat: Flat, origin: Origin, kind: Rate, default: float
+def _by_rule(
+  flat: Flat, origin: Origin, kind: Rate | None, default: float
 ) -> tuple[float, str]:
-  """Returns a rate and its reason, given the one for a small model."""
-  if (stored := _stored_rate(origin, kind)) is not None:
-    return stored, origin.reason
-  if origin.is_pretrained and 'model.width' in flat:
+  """Returns the rate that suits the model and its reason, without any stored rate."""
+  is_trained = origin.is_complete_transformer or origin.is_pretrained
+  if kind is not None and is_trained and 'model.width' in flat:
     what = 'adapters' if flat['lora.rank'] else 'a pretrained model'
     rate = min(default, _for_fine_tuning(flat, kind))
     return rate, f'the default for fine-tuning {what}'
-  is_transformer = flat['task'] in _TRANSFORMERS and not has_own_task.get()
-  if kind is not Rate.ADAMW or not is_transformer:
+  if kind is not Rate.ADAMW or not _is_transformer(flat):
     return default, 'the default'
   width = flat['model.width']
   tokens = flat['data.batch'] * flat['data.sequence']
@@ -135,6 +227,30 @@ def _fitted(
   )
 
 
+def _in_new_folder(flat: Flat) -> Origin:
+  with contextlib.suppress(UserError):  # A stored run outlives its source.
+    return Origin.of(flat, None)
+  return Origin({}, flat['init_from'])
+
+
+def _fitted(
+  flat: Flat, origin: Origin, path: str, kind: Rate | None, default: float
+) -> tuple[float, str]:
+  """Returns a rate and its reason, given the one for a small model.
+
+  Its `kind` is None if the user's own optimizer reads it.
+  """
+  if origin.has_lost_choice(path, default):
+    origin = _in_new_folder(flat)  # The complete run refuses any other rate.
+  stored = _stored_rate(flat, origin.stored, path, kind)
+  if stored is not None and not origin.is_limit:
+    return stored, origin.reason
+  rate, reason = _by_rule(flat, origin, kind, default)
+  if stored is not None and stored < rate:
+    return stored, origin.reason
+  return rate, reason
+
+
 def _unchosen(
   flat: Flat,
   origin: Origin,
@@ -142,7 +258,10 @@ def _unchosen(
   defaults: Mapping[str, float],
 ) -> Fitted:
   """Fits the rates that have `defaults`. The user has chosen the other `kinds`."""
-  found = {k: _fitted(flat, origin, kinds[k], x) for k, x in defaults.items()}
+  found = {
+    path: _fitted(flat, origin, path, kinds[path], default)
+    for path, default in defaults.items()
+  }
   reasons = [found[k][1] if k in found else 'chosen' for k in kinds]
   reason = ', and '.join(dict.fromkeys(filter(None, reasons)))
   chosen = tuple(k for k in kinds if k not in found)
@@ -160,12 +279,7 @@ def of_method(
     for path, (_, default) in declared.items()
     if given.get(path.partition('.')[2]) is None and default is not None
   }
-  fitted = _unchosen(flat, origin, kinds, defaults)
-  if origin.stored.get('method') != flat['method']:
-    return fitted
-  kept = {k: origin.stored[k] for k in defaults if k in origin.stored}
-  reason = origin.reason if kept else fitted.reason
-  return fitted._replace(values=fitted.values | kept, reason=reason)
+  return _unchosen(flat, origin, kinds, defaults)
 
 
 def of_config(
@@ -185,14 +299,19 @@ def of_config(
   for path in PATHS:
     is_narrower = shipped.get(path) is False and kinds.get(path) is Rate.ADAMW
     had_other = origin.stored.get(path, flat[path]) != flat[path]
+    keeps_other = had_other and not origin.has_lost_choice(path, flat[path])
     if flat[path] is None:
       defaults[path] = cast(float, _DECLARED[path].fallback)
-    elif path in shipped and (has_model or is_narrower or had_other):
+    elif path in shipped and (has_model or is_narrower or keeps_other):
       defaults[path] = flat[path]
   if not kinds:  # The user's optimizer may read either.
     if origin.stored.get('inner.optimizer') != flat['inner.optimizer']:
       return Fitted({}, '')
-    return Fitted({k: origin.stored[k] for k in defaults}, '')
+    values = {
+      path: _fitted(flat, origin, path, None, default)[0]
+      for path, default in defaults.items()
+    }
+    return Fitted(values, '')
   defaults = {k: x for k, x in defaults.items() if k in kinds}
   fitted = _unchosen(flat, origin, kinds, defaults)
   if not defaults and shipped.keys() >= kinds.keys():

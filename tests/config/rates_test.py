@@ -5,8 +5,10 @@ import functools
 import json
 import pickle
 
+import optax
 import pytest
 
+import diloco_jax
 from diloco_jax import config as config_lib
 from diloco_jax import methods
 from diloco_jax.config import conversion
@@ -16,7 +18,12 @@ from diloco_jax.config import serialization
 from diloco_jax.config import shipped
 from diloco_jax.config.builtin import pretrain_tiny
 from diloco_jax.config.builtin import quickstart
+from diloco_jax.data import provenance
+from diloco_jax.errors import UserError
+from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runs.directory import changes
+from diloco_jax.runs.directory import task_object
 from tests.comparisons import regression
 
 WIDE = {'model.width': 384, 'model.heads': 6}
@@ -153,3 +160,171 @@ def test_the_first_model_of_a_chain_decides(tmp_path, pretrained, is_published):
     start = {'init_from': str(folder)}
   found = resolved(start | {'inner.optimizer': 'muon'}).inner.muon_lr
   assert found == (0.00048 if is_published else 0.02)
+
+
+def store(run, folder, status='ok'):
+  """Writes what the rules read of a run that has ended with a status."""
+  serialization.save(run, folder)
+  RunDir(folder).provenance.mkdir()
+  RunDir(folder).summary.write_text(json.dumps({'status': status}))
+  return str(folder)
+
+
+SMOLLM2 = {'model.width': 576, 'model.heads': 9}
+
+
+@pytest.mark.parametrize(
+  'settings',
+  [
+    {},
+    {'lora.rank': 8},
+    {'inner.optimizer': 'muon'},
+    {'method': 'diloco'},
+    {'method': 'muloco'},
+    {'method': 'decoupled_muloco'},
+  ],
+)
+@pytest.mark.parametrize('step', ['', '@best'])
+def test_a_complete_run_gets_the_rates_of_its_export(
+  tmp_path, pretrained, settings, step
+):
+  first = {k: x for k, x in settings.items() if k != 'lora.rank'}
+  source = store(resolved(first | SMOLLM2 | {'data.batch': 512}), tmp_path)
+  found = resolved(settings | {'init_from': source + step})
+  exported = resolved(settings | pretrained)
+  assert found.inner == exported.inner
+  assert found.method_args == exported.method_args
+
+
+@pytest.mark.parametrize(
+  ('start', 'status', 'stored', 'expected'),
+  [
+    ('init_from', 'ok', 0.03, 1e-4),
+    ('init_from', 'ok', 1e-5, 1e-5),
+    ('init_from', 'interrupted', 0.03, 0.03),
+    ('branch_from', 'ok', 0.03, 0.03),
+  ],
+)
+def test_only_a_start_from_a_complete_run_lowers_the_rate(
+  tmp_path, start, status, stored, expected
+):
+  source = store(resolved(SMOLLM2 | {'inner.lr': stored}), tmp_path, status)
+  assert rate(resolved({start: source})) == expected
+
+
+@pytest.mark.parametrize('has_read_text', [False, True])
+def test_a_factory_is_fine_tuned_if_it_makes_the_transformer(
+  tmp_path, has_read_text
+):
+  factory = {'task': 'tests.comparisons.regression:Task'}
+  source = store(resolved(factory | SMOLLM2 | {'inner.lr': 0.03}), tmp_path)
+  if has_read_text:
+    text = provenance.Fingerprint('digest', 'text', False)
+    provenance.record_fingerprint(RunDir(tmp_path).provenance, text)
+  found = rate(resolved(factory | {'init_from': source}))
+  assert found == (1e-4 if has_read_text else 0.006)
+
+
+class WithSgd(regression.Task):
+  def inner_optimizer(self, options):
+    return optax.sgd(options.lr)
+
+
+class WithLion(regression.Task):
+  def inner_optimizer(self, options):
+    return optax.lion(options.lr)
+
+
+@pytest.mark.parametrize('start', ['init_from', 'branch_from'])
+@pytest.mark.parametrize(
+  ('before', 'after', 'expected'),
+  [
+    (WithSgd, regression.Task, 0.006),
+    (regression.Task, WithSgd, 0.006),
+    (WithSgd, WithLion, 0.006),
+    (WithSgd, WithSgd, 0.5),
+    (regression.Task, regression.Task, 0.5),
+  ],
+)
+def test_no_start_takes_the_rate_of_another_optimizer(
+  tmp_path, start, before, after, expected
+):
+  run = resolved({'inner.lr': 0.5})
+  config = config_lib.default_config()
+  config[start] = store(run, tmp_path, 'interrupted')
+  task_object.record(run, before(), tmp_path)
+  with user_objects.with_rates_for(after()):
+    assert rate(config_lib.resolve(config)) == expected
+
+
+@pytest.mark.parametrize(
+  ('factory', 'expected'), [('first:make', 0.5), ('second:make', 0.006)]
+)
+def test_only_the_same_factory_takes_the_rate_of_its_optimizer(
+  tmp_path, factory, expected
+):
+  run = resolved({'task': 'first:make', 'inner.lr': 0.5})
+  source = store(run, tmp_path, 'interrupted')
+  task_object.record(run, WithSgd(), tmp_path)
+  assert rate(resolved({'task': factory, 'init_from': source})) == expected
+
+
+@pytest.mark.parametrize(
+  ('make', 'settings', 'chosen'),
+  [
+    (config_lib.default_config, {}, {'inner.lr': 1e-5}),
+    (config_lib.default_config, WIDE, {'inner.lr': 0.006}),
+    (quickstart.get_config, {}, {'inner.lr': 1e-5}),
+    (pretrain_tiny.get_config, {}, {'inner.muon_lr': 1e-5}),
+    (
+      config_lib.default_config,
+      {'method': 'diloco'},
+      {'method_args': {'lr': 1e-5}},
+    ),
+    (
+      config_lib.default_config,
+      {'inner.optimizer': 'mine:make'},
+      {'inner.lr': 1e-5},
+    ),
+  ],
+)
+def test_a_complete_run_is_refused_without_its_chosen_rate(
+  tmp_path, make, settings, chosen
+):
+  def continued(more):
+    run = resolved(settings | more, make, tmp_path)
+    return resume.resumed(run, tmp_path)
+
+  def rates(run):
+    return run.inner.lr, run.inner.muon_lr, run.method_args
+
+  first = resolved(settings | chosen, make)
+  store(first, tmp_path)
+  changes.check_none(continued(chosen), tmp_path)
+  with pytest.raises(UserError, match=r'other settings: \S+lr '):
+    changes.check_none(continued({}), tmp_path)
+  assert rates(continued({'steps': 2 * first.steps})) == rates(first)
+  RunDir(tmp_path).summary.unlink()
+  assert rates(continued({})) == rates(first)
+
+
+def test_a_chosen_rate_that_is_the_default_may_be_removed(tmp_path):
+  store(resolved(WIDE | {'inner.lr': 0.001}), tmp_path)
+  run = resume.resumed(resolved(WIDE, workdir=tmp_path), tmp_path)
+  changes.check_none(run, tmp_path)
+  assert rate(run) == 0.001
+
+
+@pytest.mark.integration
+def test_a_run_that_has_kept_a_removed_rate_is_returned_without_it(tmp_path):
+  def train(steps, rate):
+    settings = {'preset': 'diloco', 'islands': 2, 'sync.period': 2}
+    config = regression.config_of(settings | {'steps': steps, 'inner.lr': rate})
+    return diloco_jax.run(regression.Task(), config, 'one_program', tmp_path)
+
+  train(4, 1e-5)
+  with pytest.raises(UserError, match=r'inner.lr \(1e-05 there, 0.006 here'):
+    train(4, None)
+  extended = train(8, None)
+  assert serialization.load(tmp_path).inner.lr == 1e-5
+  regression.assert_same(train(8, None).params, extended.params)

@@ -111,12 +111,18 @@ def resolve(
 @contextlib.contextmanager
 def with_rates_for(task: Task | TaskFactory | None) -> Iterator[None]:
   """Lets the default learning rates suit a task, which a config may not name."""
-  is_object = task is not None and not is_factory(task)
-  token = rates.has_own_task.set(is_object and not built_in.is_text(task))
+  described = None
+  if task is not None and not is_factory(task):
+    described = rates.TaskObject(
+      name=type(task).__name__,
+      is_text=built_in.is_text(task),
+      has_optimizer=hasattr(task, 'inner_optimizer'),
+    )
+  token = rates.task_object.set(described)
   try:
     yield
   finally:
-    rates.has_own_task.reset(token)
+    rates.task_object.reset(token)
 
 
 def with_reader_of(run: RunConfig, task: Task) -> Task:

@@ -24,6 +24,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
+from diloco_jax.host.fs import deferred
 from diloco_jax.host.fs import disk
 from diloco_jax.host.fs import mirrors
 from diloco_jax.island.own_loop import placement
@@ -133,6 +134,8 @@ def _serve(
       if done:
         print(done)  # noqa: T201
         return 0
+      # The summary would still mark the run as complete.
+      deferred.delete(RunDir(workdir).summary)
     if advertise:
       advertising.inherit(run, workdir, advertise)
       run = advertising.encrypted(run, workdir, advertise)
