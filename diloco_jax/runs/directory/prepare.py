@@ -271,9 +271,14 @@ def _compare_resumed(checked: Checked, memory: Memory | None) -> int:
   # The user deletes the model to go back to an older checkpoint.
   if exported < math.inf and RunDir(workdir).model.exists():
     step = max(step, int(exported))
+  stored = record.read(workdir)
+  before = serialization.load(workdir)
+  if any(x.step >= step for x in stored.stages):
+    # A lowered budget hides the steps that the run has saved beyond it.
+    earlier = assembly.layout(before, assembly.param_shapes(task, run.seed))
+    step = max(step, changes.position(earlier, workdir, memory)[1])
   if opening is None:
     return step
-  stored = record.read(workdir)
   standing = stored.until(step).stages
   # An extension may have ended before it saved a step.
   was_extended = any(x.is_extension for x in stored.stages[len(standing) :])
@@ -281,7 +286,6 @@ def _compare_resumed(checked: Checked, memory: Memory | None) -> int:
   if standing and run.steps <= budget and not run.counts_epochs:
     keeping.require_same(Work(run, task), workdir, step, asks=was_extended)
   is_complete = summary_lib.stored(workdir).get('status') == report.OK
-  before = serialization.load(workdir)
   opening.note_changes(
     workdir, before, step, extends=is_complete or was_extended
   )
@@ -428,7 +432,7 @@ def _open(
     if opening:
       opening.write(workdir, step)
     elif not report.is_done(run, workdir):
-      opening_lib.write_unknown(workdir, step)
+      opening_lib.write_unknown(workdir, step, run.steps)
   return Prepared(run, task, lock, again)
 
 

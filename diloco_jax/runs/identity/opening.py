@@ -115,9 +115,9 @@ class Opening:
 
   def write(self, workdir: pathlib.Path, step: int | None) -> None:
     """Begins a stage at the global step of a resume, or else a new record."""
-    stored = (
-      record.Record([]) if step is None else record.read(workdir).until(step)
-    )
+    stored = record.Record([])
+    if step is not None:
+      stored = record.read(workdir).resumed(step, self._work.run.steps)
     digests = dict(self._digests)
     earlier = stored.stages[-1].parts if stored.stages else None
     if earlier and work_lib.INITIAL_MODEL in earlier:
@@ -152,9 +152,9 @@ def stage_of(work: Work, known: Mapping[str, str]) -> record.Stage:
   )
 
 
-def write_unknown(workdir: pathlib.Path, step: int | None) -> None:
+def write_unknown(workdir: pathlib.Path, step: int | None, steps: int) -> None:
   """Begins a stage whose code and data are on other machines."""
   if step is not None:
-    stored = record.read(workdir).until(step)
+    stored = record.read(workdir).resumed(step, steps)
     stages = [*stored.stages, record.Stage(record.new_name(), step)]
     record.write(workdir, stored._replace(stages=stages))

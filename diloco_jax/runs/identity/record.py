@@ -71,6 +71,16 @@ class Record(NamedTuple):
     """Returns the stages whose work is in the model of a global step."""
     return self._replace(stages=[x for x in self.stages if x.step < step])
 
+  def resumed(self, step: int, steps: int) -> 'Record':
+    """Returns the stages that a call with a budget of `steps` finds at a global step.
+
+    A run reports no step beyond its budget. After a lowered budget, every stage in
+    the model must therefore begin before that budget ends.
+    """
+    standing = self.until(step).stages
+    stages = [x._replace(step=min(x.step, steps - 1)) for x in standing]
+    return self._replace(stages=stages)
+
   @property
   def with_same_data(self) -> Sequence[Stage]:
     """The newest stage, and those whose data it continues."""
@@ -125,7 +135,7 @@ def libraries() -> str:
 def _reading(path: pathlib.Path) -> Iterator[None]:
   try:
     yield
-  except (ValueError, TypeError, KeyError) as error:
+  except (ValueError, TypeError, KeyError, RecursionError) as error:
     fix = f'delete {path.parent}, which leaves the run unverified'
     got = 'a record that this version cannot read'
     raise UserError([Problem(str(path), got, '', fix)]) from error
@@ -133,7 +143,7 @@ def _reading(path: pathlib.Path) -> Iterator[None]:
 
 def _load(path: pathlib.Path) -> Row:
   stored: Row = json.loads(path.read_text('utf-8'))
-  if stored.pop('format') != _FORMAT:
+  if not isinstance(stored, dict) or stored.pop('format') != _FORMAT:
     raise ValueError('it has another format')
   return stored
 
@@ -157,12 +167,21 @@ def write(workdir: pathlib.Path, record: Record) -> None:
       deferred.delete(path)
 
 
+def _stage(stored: Row) -> Stage:
+  stage = Stage(**stored)
+  has_numbers = isinstance(stage.step, int) and isinstance(stage.steps, int)
+  has_parts = isinstance(stage.parts, dict | None)
+  if not (has_numbers and has_parts and isinstance(stage.waived, Sequence)):
+    raise TypeError('a field has another type')
+  return stage
+
+
 def read(workdir: pathlib.Path) -> Record:
   """Returns a run's record. One that has trained without it has an unknown stage."""
   path = RunDir(workdir).work / _STAGES
   with contextlib.suppress(FileNotFoundError), _reading(path):
     stored = _load(path)
-    stages = [Stage(**x) for x in stored['stages']]
+    stages = [_stage(x) for x in stored['stages']]
     return Record(stages, stored['began_earlier'])
   has_trained = RunDir(workdir).syncer_tape.exists()
   return Record([Stage('unknown')] * has_trained, has_trained)

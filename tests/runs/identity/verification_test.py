@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import types
+from unittest import mock
 
 import jax
 from jax.experimental import pallas
@@ -649,3 +650,35 @@ def test_keeping_without_the_data_does_not_waive_the_loss(tmp_path, has_record):
   cause = 'differs in the loss' if has_record else 'loss was not recorded'
   with pytest.raises(UserError, match=cause):
     diloco_jax.run(task, config, 'threads', tmp_path)
+
+
+def test_a_shorter_call_keeps_the_record_of_a_killed_extension(tmp_path):
+  def call(task, steps):
+    config = regression.config_of(SMALL | {'steps': steps})
+    diloco_jax.run(task, config, 'threads', tmp_path)
+
+  call(Labelled(), 8)
+  with mock.patch.object(Streams, 'end'):  # A kill leaves the record open.
+    call(Labelled(), 32)
+  RunDir(tmp_path).summary.unlink()
+  shutil.rmtree(RunDir(tmp_path).model)
+  for steps in 8, 40:
+    call(Labelled(), steps)
+    with pytest.raises(UserError, match='an island was killed'):
+      call(Labelled((0, 20)), steps)
+
+
+@pytest.mark.parametrize(
+  'text',
+  [
+    'null',
+    '[]',
+    '{"format": 2, "began_earlier": false, "stages": [null]}',
+    '{"format": 2, "began_earlier": false, "stages": [{"name": "", "step": null}]}',
+  ],
+)
+def test_a_damaged_record_is_refused_with_a_remedy(tmp_path, text):
+  RunDir(tmp_path).work.mkdir(parents=True)
+  (RunDir(tmp_path).work / 'stages.json').write_text(text)
+  with pytest.raises(UserError, match=r'cannot read.*delete'):
+    record.read(tmp_path)
