@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 import contextlib
 import enum
+import hashlib
 import pathlib
 import re
 
@@ -26,6 +27,7 @@ from diloco_jax.migrations.buckets import PRIVATE_KEY
 from diloco_jax.run_dir import BEST
 from diloco_jax.run_dir import EVALUATOR
 from diloco_jax.run_dir import PROGRAM
+from diloco_jax.run_dir import SYNCER
 from diloco_jax.run_dir import RunDir
 from diloco_jax.telemetry import logs
 
@@ -261,6 +263,35 @@ def _fetch(
     )
     archive.record(folder, store.below(locations.MAIN).url, main.entries)
   return folder
+
+
+def model_digest(url: str, step: int | str | None) -> str:
+  """Returns a digest of a run's model from its manifest, without any download.
+
+  Args:
+    url: The URL of the run.
+    step: Selects a milestone or the best model, instead of the newest parameters.
+
+  Returns:
+    The digest, or '' if the run or that model cannot be found.
+  """
+  try:
+    store = Store(url)
+    main = _main_manifest(store)
+    sources = _sources(store, main)
+  except (UserError, StoreError, DamagedError, OSError):
+    return ''
+  if step is not None:
+    kept = [
+      _RELATIVE.best if step == BEST else _RELATIVE.milestones / str(step)
+    ]
+  elif _ended_with_model(main):
+    kept = [_RELATIVE.model]
+  else:
+    kept = [_RELATIVE.model, *map(_RELATIVE.checkpoints_of, (SYNCER, PROGRAM))]
+  entries = (sources[x][1] for x in sorted(sources) if _is_below(x, *kept))
+  text = ' '.join(block.sha256 for x in entries for block in x.blocks)
+  return hashlib.sha256(text.encode()).hexdigest() if text else ''
 
 
 def local(

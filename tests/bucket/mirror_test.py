@@ -30,6 +30,7 @@ from diloco_jax.errors import UserError
 from diloco_jax.host.fs import deferred
 from diloco_jax.host.fs import folders
 from diloco_jax.host.fs import locations
+from diloco_jax.runs.identity import starting_model
 from diloco_jax.telemetry import jsonl
 from diloco_jax.telemetry import logs
 from tests.data import object_store
@@ -372,6 +373,25 @@ class MirrorTest(BucketCase):
 
 
 class ReadingTest(BucketCase):
+  def test_a_model_is_digested_by_the_manifest(self):
+    def digests():
+      return [starting_model.digest(self.url + x) for x in ('', '@4', '@8')]
+
+    main = self.started_run()
+    write(main.folder, {'model/x': b'one', 'milestones/4/shard_0/x': b'one'})
+    main.upload()
+    newest, milestone, missing = digests()
+    self.assertTrue(newest and milestone and not missing)
+    write(main.folder, {'summary.json': b'{}'})
+    main.upload()
+    self.assertEqual(digests(), [newest, milestone, ''])
+    self.assertIn('summary.json', self.stored(reading.CONFIG))
+    newer = ['checkpoints/syncer/9/x', 'milestones/8/shard_0/x']
+    write(main.folder, dict.fromkeys(newer, b'other'))
+    main.upload()
+    self.assertEqual(digests()[1], milestone)
+    self.assertLen({newest, *digests(), ''}, 5)
+
   def test_a_reader_gets_what_it_needs_from_all_parts(self):
     main, island = self.started_run(), self.start('b', 'island_1')
     model = ['config.json', 'started.json', 'tape/syncer.jsonl', 'model/x']

@@ -21,7 +21,7 @@ from diloco_jax.bucket.store import Store
 from diloco_jax.errors import UserError
 from diloco_jax.host.fs import locations
 from diloco_jax.run_dir import RunDir
-from diloco_jax.runs.identity import work
+from diloco_jax.runs.identity import starting_model
 from diloco_jax.sweeps import buckets
 from tests.comparisons import regression
 from tests.data import object_store
@@ -172,7 +172,7 @@ def test_a_deleted_figure_leaves_the_bucket(bucket):
 
 def test_an_initial_model_that_was_downloaded_again_is_the_same(tmp_path):
   def digest():
-    return work._initial_model(str(tmp_path))
+    return starting_model.digest(str(tmp_path))
 
   (tmp_path / 'model.safetensors').write_bytes(b'one')
   first = digest()

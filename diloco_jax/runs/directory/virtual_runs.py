@@ -111,7 +111,7 @@ def check(
   if not is_new and has_progress(workdir):
     work = Work(checked.planned.run, task)
     # An unfinished run no longer needs the model that it has started from.
-    omitted = (work_lib.INITIAL_MODEL,) if checked.opening else ()
+    omitted = work_lib.START if checked.opening else ()
     verdict = verification.compare(work, workdir, omitted=omitted)
     verification.refuse_changed(verdict, workdir, 'an unfinished')
   return checked

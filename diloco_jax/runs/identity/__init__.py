@@ -2,6 +2,7 @@
 
 * `traces` digests a traced function, and `programs` the user's parts with it.
 * `work` names the parts that decide a run's result, besides its settings.
+* `starting_model` digests the model from which a run starts.
 * `streams` digests the batches that islands read.
 * `record` stores both, which `opening` begins before a run trains.
 * `verification` compares them with a later call.

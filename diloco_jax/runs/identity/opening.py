@@ -62,7 +62,7 @@ class Opening:
     run = self._work.run
     inner = dataclasses.replace(run.inner, total_steps=before.inner.total_steps)
     scheduled = dataclasses.replace(run, steps=before.steps, inner=inner)
-    omitted = work_lib.INITIAL_MODEL, work_lib.FAULTS, work_lib.HELD_OUT_DATA
+    omitted = *work_lib.START, work_lib.FAULTS, work_lib.HELD_OUT_DATA
     with contextlib.suppress(Exception):  # Training reports the cause.
       work = Work(run, self._work.task, scheduled)
       return verification.compare(
@@ -120,8 +120,8 @@ class Opening:
       stored = record.read(workdir).resumed(step, self._work.run.steps)
     digests = dict(self._digests)
     earlier = stored.stages[-1].parts if stored.stages else None
-    if earlier and work_lib.INITIAL_MODEL in earlier:
-      digests[work_lib.INITIAL_MODEL] = earlier[work_lib.INITIAL_MODEL]
+    if earlier:
+      digests |= {x: earlier[x] for x in work_lib.START if x in earlier}
     stage = stage_of(self._work, digests)._replace(
       step=step if step and stored.stages else -1,
       is_extension=self._is_extension,

@@ -15,6 +15,7 @@ from diloco_jax.config import user_code
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
+from diloco_jax.host.fs import hub
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import streams
@@ -26,6 +27,9 @@ from diloco_jax.runs.identity.work import Work
 _NO_RECORD = 'an earlier release or a separate syncer has trained it'
 DATA_VERSION, CODE_VERSION = 'data_version', 'checkpoint.code_version'
 KEEP = 'checkpoint.keep_unverified'
+_WITHOUT_DIGEST = {
+  x: f'{x} is missing or was not recorded' for x in work_lib.START
+}
 _OF_TASK = work_lib.INIT, work_lib.LOSS, work_lib.HELD_OUT_LOSS
 
 
@@ -202,6 +206,22 @@ class _Comparison:
   def loss(self, island: int, then: str) -> None:
     self._part(work_lib.LOSS, then, lambda work: work.loss(island))
 
+  def start(self, omitted: tuple[str, ...]) -> None:
+    """Compares the model from which the run has started."""
+    run = self._work.run
+    if hub.is_hub(run.init_from) and not run.branch_from:
+      omitted += (work_lib.INITIAL_MODEL,)  # The settings hold its commit.
+    recorded = self._stored.parts or {}
+    for part, digest in self._work.parts().items():
+      if part not in work_lib.START or part in omitted:
+        continue
+      then = recorded.get(part, '')
+      with self._unless_lacking(part):
+        if not then or not (now := digest()):
+          self.verdict.unknown.append(_WITHOUT_DIGEST[part])
+        elif now != then:
+          self.verdict.changed.append(part)
+
   def parts(self, omitted: tuple[str, ...], key: str) -> None:
     then, now = self._stored.parts or {}, self._work.parts()
     versions = self._stored.code_version, self._work.run.checkpoint.code_version
@@ -209,6 +229,8 @@ class _Comparison:
       self.verdict.changed.append(CODE_VERSION)
     if user_code.CALLBACK in user_code.named(self._work.run):
       self.needs_code_version(f'{user_code.CALLBACK} cannot be traced')
+    self.start(omitted)
+    omitted += work_lib.START
     if self._stored.data_version is not None:
       omitted += (work_lib.HELD_OUT_DATA,)
     for part in (x for x in {**then, **now} if x not in omitted):
@@ -292,7 +314,11 @@ def compare(
   comparison.data(read, whole=whole, finds_all=finds_all)
   verdict.unknown += _gaps(work, workdir, stored)
   verdict.unknown = [x for x in verdict.unknown if x not in stage.waived]
-  return verdict if work_lib.is_users(work) else Verdict(verdict.changed)
+  if work_lib.is_users(work):
+    return verdict
+  # With the package's own code and data, only the starting model is the user's.
+  unknown = [x for x in verdict.unknown if x in _WITHOUT_DIGEST.values()]
+  return Verdict(verdict.changed, unknown)
 
 
 def refuse_changed(verdict: Verdict, workdir: pathlib.Path, kind: str) -> None:

@@ -3,9 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 import dataclasses
 import functools
-import hashlib
 import json
-import pathlib
 import sys
 from typing import TYPE_CHECKING
 
@@ -23,14 +21,15 @@ from diloco_jax.data import entry
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host import extensions
+from diloco_jax.host.fs import hub
 from diloco_jax.pytrees import PyTree
-from diloco_jax.run_dir import RunDir
 from diloco_jax.runs import assembly
 from diloco_jax.runs.corpus import held_out
 from diloco_jax.runs.corpus import preparation
 from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import programs
+from diloco_jax.runs.identity import starting_model
 from diloco_jax.runs.identity import traces
 from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
@@ -43,10 +42,12 @@ if TYPE_CHECKING:
 # The names of the parts, as messages give them.
 DATA, HELD_OUT_DATA = 'the data', 'the held-out data'
 INITIAL_MODEL, FAULTS = 'the initial model', 'the fault plan'
+INITIAL_ADAPTER = 'the initial adapter'
+START = INITIAL_MODEL, INITIAL_ADAPTER
 INIT, LOSS, HELD_OUT_LOSS = "the task's init", 'the loss', 'the held-out loss'
 HELD_OUT = HELD_OUT_DATA, HELD_OUT_LOSS
 _OPTIONS = "the task's options"
-_UNTRACED = DATA, HELD_OUT_DATA, INITIAL_MODEL, FAULTS, _OPTIONS
+_UNTRACED = DATA, HELD_OUT_DATA, *START, FAULTS, _OPTIONS
 _NOT_PROGRAMS = {'task', 'method', user_code.CALLBACK}
 
 
@@ -69,26 +70,6 @@ def is_users(work: 'Work') -> bool:
 def data_version(task: Task) -> str | None:
   version = getattr(task, 'data_version', None)
   return None if version is None else str(version)
-
-
-@functools.cache
-def _content(file: pathlib.Path, version: tuple[int, int]) -> bytes:
-  del version  # It is only a key of the cache.
-  with file.open('rb') as opened:
-    return hashlib.file_digest(opened, xxhash.xxh3_128).digest()
-
-
-def _initial_model(name: str) -> str:
-  """Returns the digest of a model's local files, or '' if it has none."""
-  source, _, step = name.partition('@')
-  folder = pathlib.Path(source).expanduser()
-  if (run := RunDir(folder)).config.exists():
-    folder = {'': run.model, 'best': run.best}.get(step, run.milestones / step)
-  # Git and the Hub record times in hidden files.
-  shown = sorted(folder.glob('[!.]*')) or [folder]
-  files = [y for x in shown for y in (x, *sorted(x.rglob('*'))) if y.is_file()]
-  found = [_content(x, (x.stat().st_size, x.stat().st_mtime_ns)) for x in files]
-  return xxhash.xxh3_128_hexdigest(b''.join(found)) if found else ''
 
 
 def _faults(run: RunConfig) -> str:
@@ -221,7 +202,10 @@ class Work:
     run, task = self.run, self.task
     parts: dict[str, Callable[[], str]] = {}
     if start := run.branch_from or run.init_from:
-      parts[INITIAL_MODEL] = functools.partial(_initial_model, start)
+      parts[INITIAL_MODEL] = functools.partial(starting_model.digest, start)
+    adapter = '' if run.branch_from else run.lora.adapter
+    if adapter and not hub.is_hub(adapter):
+      parts[INITIAL_ADAPTER] = functools.partial(starting_model.digest, adapter)
     if run.chaos:
       parts[FAULTS] = functools.partial(_faults, run)
     reader = Reader(task)

@@ -24,6 +24,7 @@ from diloco_jax.run_dir import RunDir
 from diloco_jax.runs.assembly import user_objects
 from diloco_jax.runs.identity import keeping
 from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import starting_model
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.opening import Opening
 from diloco_jax.runs.identity.streams import Streams
@@ -682,3 +683,57 @@ def test_a_damaged_record_is_refused_with_a_remedy(tmp_path, text):
   (RunDir(tmp_path).work / 'stages.json').write_text(text)
   with pytest.raises(UserError, match=r'cannot read.*delete'):
     record.read(tmp_path)
+
+
+@pytest.mark.parametrize(
+  ('setting', 'step'), [('init_from', ''), ('branch_from', '@16')]
+)
+def test_a_base_is_compared_whatever_its_path(tmp_path, setting, step):
+  base = tmp_path / 'ann@example.org/base'
+  settings = {setting: f'{base}{step}', 'steps': 24}
+  complete(Labelled(), base)
+  for _ in range(2):
+    complete(Labelled(), tmp_path / 'run', **settings)
+  shutil.rmtree(base)
+  with pytest.raises(UserError, match='the initial model is missing'):
+    complete(Labelled(), tmp_path / 'run', **settings)
+  complete(Labelled((0, 3)), base)
+  with pytest.raises(UserError, match='differs in the initial model'):
+    complete(Labelled(), tmp_path / 'run', **settings)
+
+
+def test_a_base_without_an_export_is_compared_by_its_checkpoint(tmp_path):
+  digests = []
+  for name, task in ('first', Labelled()), ('second', Labelled((0, 3))):
+    complete(task, tmp_path / name)
+    shutil.rmtree(RunDir(tmp_path / name).model)
+    RunDir(tmp_path / name).summary.unlink()
+    digests.append(starting_model.digest(str(tmp_path / name)))
+  assert all(digests) and digests[0] != digests[1]
+
+
+def started_from(source, adapter=''):
+  """Returns the work of the built-in task and data with this start."""
+  run = diloco_jax.config.resolve(tiny.get_config())
+  task = diloco_jax.make_task(run)
+  lora = dataclasses.replace(run.lora, adapter=adapter)
+  return Work(dataclasses.replace(run, init_from=source, lora=lora), task)
+
+
+@pytest.mark.parametrize('is_on_hub', [True, False])
+def test_only_a_local_base_needs_a_digest(tmp_path, is_on_hub):
+  source = f'hf:some/model@{40 * "a"}' if is_on_hub else str(tmp_path / 'base')
+  work = started_from(source)
+  Opening(work).write(tmp_path, None)
+  verdict = verification.compare(work, tmp_path)
+  assert not verdict.changed and bool(verdict.doubts) != is_on_hub
+
+
+def test_an_initial_adapter_is_compared(tmp_path):
+  (adapter := tmp_path / 'adapter').mkdir()
+  (adapter / 'adapter_model.safetensors').write_bytes(b'one')
+  work = started_from(f'hf:some/model@{40 * "a"}', str(adapter))
+  Opening(work).write(tmp_path, None)
+  assert verification.compare(work, tmp_path) == verification.Verdict()
+  (adapter / 'adapter_model.safetensors').write_bytes(b'other')
+  assert verification.compare(work, tmp_path).changed == ['the initial adapter']
