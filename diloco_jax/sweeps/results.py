@@ -348,17 +348,6 @@ def read_runs(
   return read
 
 
-def exist_in(workdir: pathlib.Path) -> bool:
-  """Returns whether a call of `sweep` or `tune` has finished there."""
-  return (workdir / TABLE).exists()
-
-
-def withdraw(workdir: pathlib.Path) -> None:
-  """Makes a call that trains its runs again count as unfinished."""
-  (workdir / TABLE).unlink(missing_ok=True)
-  buckets.publish(workdir, TABLE)
-
-
 def clock_of(runs: Sequence[design.Run]) -> str:
   """Returns the word for the time that these runs measure."""
   is_real = any(

@@ -8,6 +8,7 @@ import pathlib
 from diloco_jax import config as config_lib
 from diloco_jax.config import resume
 from diloco_jax.config import serialization
+from diloco_jax.config import user_code
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.host import compile_cache
 from diloco_jax.host import extensions
@@ -16,12 +17,14 @@ from diloco_jax.runs import assembly
 from diloco_jax.runs.assembly import jax_context
 from diloco_jax.runs.assembly import settling
 from diloco_jax.runs.assembly import user_objects
+from diloco_jax.runs.directory import virtual_runs
 from diloco_jax.runs.identity import keeping
 from diloco_jax.runs.identity import verification
 from diloco_jax.runs.identity.work import Work
 from diloco_jax.sweeps import buckets
 from diloco_jax.sweeps import design
 from diloco_jax.tasks.base import Task
+from diloco_jax.telemetry import logs
 
 AnyTask = Task | user_objects.TaskFactory | None
 _RETRAINING = 'pass --retrain (retrain=True)'
@@ -42,6 +45,13 @@ def prepared(
   return resolved, user_objects.with_reader_of(resolved, made)
 
 
+def _users_parts(run: design.Run) -> tuple[str, ...]:
+  """Returns the starting model and the user's code that a run's config names."""
+  config = run.config
+  start = config.branch_from or config.init_from
+  return tuple(filter(None, [start, *user_code.named(config).values()]))
+
+
 class Reuse:
   """What one call has found out about the stored runs.
 
@@ -49,12 +59,12 @@ class Reuse:
     current: The folders of the runs that this call has compared or trained.
   """
 
-  def __init__(self, *, has_reported: bool) -> None:
-    """If the sweep `has_reported` its results, only the user may discard one."""
+  def __init__(self) -> None:
     self.current: set[str] = set()
-    self._has_reported = has_reported
     self._confirmed: set[object] = set()
     self._answered: set[pathlib.Path] = set()  # Not yet in their records.
+    # The values of `_users_parts` that need no further warning.
+    self._examined: set[tuple[str, ...]] = set()
 
   @contextlib.contextmanager
   def _work(
@@ -103,10 +113,37 @@ class Reuse:
     if verdict.changed:
       return f'it differs in {verdict.changes}'
     if not verdict.doubts or (keeps and not verdict.undeclared):
+      self._examined.add(_users_parts(run))
       return ''
-    if has_ended and (self._has_reported or verdict.is_lacking):
+    if has_ended or (verdict.undeclared and virtual_runs.has_progress(folder)):
       raise verdict.refusal(folder, _RETRAINING)
     return '' if verdict.is_lacking else verdict.doubts
+
+  def warn_if_unverifiable(self, task: AnyTask, run: design.Run) -> None:
+    """Says before a run trains why a later call could not verify it."""
+    parts = _users_parts(run)
+    if parts in self._examined or (task is None and not parts):
+      return
+    self._examined.add(parts)
+    try:
+      with compile_cache.using(shared_cache.folder()):
+        resolved, made = prepared(task, run)
+        with jax_context.without_mesh(made, resolved):
+          verdict = keeping.preview(Work(resolved, made))
+    except Exception:  # The run reports the cause.
+      return
+    if verdict.undeclared:
+      remedy = f'set {", and ".join(verdict.declarations)}'
+    elif verdict.unknown and not run.config.checkpoint.keep_unverified:
+      remedy = f'start from an exported model, or set {verification.KEEP}=True'
+    else:
+      return
+    logs.tell(
+      logs.WARNING,
+      f'the runs of this sweep cannot be verified, because {verdict.doubts}.'
+      ' The call will be refused if you repeat it, also after an interrupt.'
+      f' To prevent that, {remedy}.',
+    )
 
   def record(
     self, task: AnyTask, run: design.Run, folder: pathlib.Path

@@ -344,6 +344,9 @@ def pending(
     }
     for name in objections:
       reuse.record(task, distinct[name], root / name)
+    for name, run in distinct.items():
+      if (name not in ended or objections.get(name)) and not run.is_added:
+        reuse.warn_if_unverifiable(task, run)
   for name, objection in objections.items():
     if objection:
       run = distinct[name]

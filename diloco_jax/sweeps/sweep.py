@@ -255,9 +255,7 @@ def _execute(
       runs = plan(common, has_object=has_object)
     if retrain:
       _set_aside(runs, root)
-      results.withdraw(root.parent)
-    reuse = Reuse(has_reported=results.exist_in(root.parent))
-    runs, errors = _train(runs, root, jobs, task, reuse)
+    runs, errors = _train(runs, root, jobs, task, Reuse())
     return results.write(runs, grid, root.parent, errors)
 
 
@@ -300,7 +298,8 @@ def sweep(
     The rows of `results.csv`, one for each run.
 
   Raises:
-    UserError: An arm is invalid, or `workdir` cannot be used.
+    UserError: An arm is invalid, `workdir` cannot be used, or a stored run cannot
+      be verified.
 
   Example:
     >>> grid = {'outer.lr': [0.7]}

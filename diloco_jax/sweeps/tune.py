@@ -31,7 +31,6 @@ from diloco_jax.sweeps import comparable
 from diloco_jax.sweeps import design
 from diloco_jax.sweeps import earlier_runs
 from diloco_jax.sweeps import paper
-from diloco_jax.sweeps import results
 from diloco_jax.sweeps import running
 from diloco_jax.sweeps import search
 from diloco_jax.sweeps import sweep as sweep_lib
@@ -64,7 +63,7 @@ class _Rounds:
     self._task, self._processes = task, processes
     self._trained, self._trained_s = 0, 0.0
     self.errors: dict[str, str] = {}
-    self.reuse = Reuse(has_reported=results.exist_in(root.parent))
+    self.reuse = Reuse()
 
   def train(
     self, runs: Sequence[design.Run], left: int, *, keeps_models: bool
@@ -306,7 +305,6 @@ def _execute(
       # All are moved at once, so that an interrupt leaves none stale.
       for folder in sorted(root.iterdir()):
         running.move_aside(folder)
-      results.withdraw(root.parent)
     rounds = _Rounds(root, jobs, task, processes, goal.metric)
     found = _report_all(_search_all(call, own, rounds), rounds)
     compared = tuned.Comparison(

@@ -83,7 +83,7 @@ def test_each_run_with_user_code_has_a_new_process(tmp_path):
     for root in tmp_path / 'first/runs', tmp_path / 'second/runs':
       root.mkdir(parents=True)
       assert not running.train_all(
-        runs, root, 2, None, 'runs', Reuse(has_reported=False), processes
+        runs, root, 2, None, 'runs', Reuse(), processes
       )
       assert _children().keys() == others
       losses.add(running.outcome(root / runs[0].folder, ''))

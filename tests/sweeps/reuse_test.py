@@ -2,17 +2,13 @@
 
 import importlib
 import pathlib
-import shutil
 import sys
-from unittest import mock
 
 import pytest
 
 import diloco_jax
 from diloco_jax import main
 from diloco_jax.errors import UserError
-from diloco_jax.run_dir import RunDir
-from diloco_jax.sweeps import results
 from tests import releases
 from tests.comparisons import regression
 
@@ -136,30 +132,6 @@ def test_a_sweep_of_a_release_is_kept_on_request(folder, capfd, commit):
   assert '0: held-out loss' not in ''.join(capfd.readouterr())
   sweep(folder, TASK.replace('start=3), 0.0', 'start=3), 1.0'))
   assert capfd.readouterr().out.count('because it differs in the data') == 2
-
-
-@pytest.mark.integration
-def test_an_unfinished_sweep_trains_an_unverifiable_run_again(folder, capfd):
-  first = sweep(folder, baseline=False)
-  shutil.rmtree(RunDir(*(folder / 'sweep/runs').iterdir()).work)
-  (folder / 'sweep/results.csv').unlink()
-  assert sweep(folder, baseline=False)[0]['eval_loss'] == first[0]['eval_loss']
-  assert 'runs again, because an earlier release' in capfd.readouterr().out
-  assert len(list(folder.glob('sweep/replaced/*/summary.json'))) == 1
-
-
-@pytest.mark.integration
-def test_an_interrupted_retraining_continues_unasked(folder, monkeypatch):
-  sweep(folder, baseline=False, seeds=[0, 1])
-  write = results.write
-  monkeypatch.setattr(
-    results, 'write', mock.Mock(side_effect=KeyboardInterrupt)
-  )
-  with pytest.raises(KeyboardInterrupt):
-    sweep(folder, baseline=False, seeds=[0, 1], retrain=True)
-  monkeypatch.setattr(results, 'write', write)
-  shutil.rmtree(RunDir(min((folder / 'sweep/runs').iterdir())).work)
-  assert len(sweep(folder, baseline=False, seeds=[0, 1])) == 2
 
 
 def test_tune_follows_todays_rules_in_a_releases_folder(folder):

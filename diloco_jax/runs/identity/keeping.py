@@ -1,11 +1,13 @@
 """Decides whether a call gets a stored result, and records one that the user keeps."""
 
+from collections.abc import Iterable
 import contextlib
 import math
 import pathlib
 
 from diloco_jax.config import schema
 from diloco_jax.protocol import messages as m
+from diloco_jax.runs.assembly import workers
 from diloco_jax.runs.corpus.positions import Position
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import opening
@@ -26,6 +28,31 @@ def exported_step(workdir: pathlib.Path) -> float:
   return float(exported.get('global_step', math.inf))
 
 
+def _shard(work: Work, island: int, length: int) -> Stream:
+  samples = m.SampleRange(island, work.run.lanes, 0, -1)
+  return Stream(island, Position(samples), '', length=length)
+
+
+def _read(
+  work: Work, wanted: Iterable[Stream], loss: tuple[int, str] | None
+) -> record.Reading:
+  """Reads these streams, and traces the loss. If that fails, `loss` stands."""
+  if not work_lib.is_built_in(work.task):
+    with contextlib.suppress(Exception):
+      loss = 0, work.loss(0)
+  if Reader(work.task).pipeline or work_lib.data_version(work.task) is not None:
+    return record.Reading(loss, [], is_whole=True)
+  found = []
+  for stream in wanted:
+    with contextlib.suppress(Exception):
+      task = work.task_of(stream.island)
+      described = Reader(task).description
+      own = stream._replace(key=described.key if described else '')
+      *_, stream = streams.read(task, own, own.length)
+    found += [stream] if stream.first else []
+  return record.Reading(loss, found, is_whole=True)
+
+
 def _todays_reading(
   work: Work, workdir: pathlib.Path, stored: record.Record
 ) -> record.Reading:
@@ -35,24 +62,15 @@ def _todays_reading(
   length = max([last.get('exported', {}).get('global_step', 0), *own_steps])
   earlier = (y for x in stored.stages[-1:] for y in record.readings(workdir, x))
   loss = next((x.loss for x in earlier if x.loss), None)
-  run, found = work.run, []
-  if not work_lib.is_built_in(work.task):
-    with contextlib.suppress(Exception):  # The earlier one then stands.
-      loss = 0, work.loss(0)
-  if Reader(work.task).pipeline or work_lib.data_version(work.task) is not None:
-    return record.Reading(loss, [], is_whole=True)
-  shards = [
-    Stream(k, Position(m.SampleRange(k, run.lanes, 0, -1)), '', length=length)
-    for k in range(run.island_count)
-  ]
-  for stream in *record.streams(workdir, stored), *shards:
-    with contextlib.suppress(Exception):
-      task = work.task_of(stream.island)
-      described = Reader(task).description
-      own = stream._replace(key=described.key if described else '')
-      *_, stream = streams.read(task, own, own.length)
-    found += [stream] if stream.first else []
-  return record.Reading(loss, found, is_whole=True)
+  shards = [_shard(work, k, length) for k in range(work.run.island_count)]
+  return _read(work, [*record.streams(workdir, stored), *shards], loss)
+
+
+def preview(work: Work) -> Verdict:
+  """Returns the verdict that this work would get after training, by its first batches."""
+  reading = _read(work, [_shard(work, 0, workers.COUNT)], None)
+  stage = opening.stage_of(work, {})
+  return verification.compare_unstored(work, stage, reading)
 
 
 def keep(work: Work, workdir: pathlib.Path, step: float) -> Verdict:

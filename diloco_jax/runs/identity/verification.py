@@ -61,13 +61,19 @@ class Verdict:
     """Why the work is not verified although no change was found, or ''."""
     return '; '.join(dict.fromkeys([*self.undeclared.values(), *self.unknown]))
 
-  def refusal(self, workdir: pathlib.Path, retraining: str) -> UserError:
-    """Returns the error for a result with `doubts`, given how to train again."""
+  @property
+  def declarations(self) -> list[str]:
+    """What the user must set, so that later runs can be verified."""
     needed = []
     if DATA_VERSION in self.undeclared:
       needed.append(f"your task's {DATA_VERSION}")
     if CODE_VERSION in self.undeclared:
       needed.append(f'{CODE_VERSION} to a text that you change with your code')
+    return needed
+
+  def refusal(self, workdir: pathlib.Path, retraining: str) -> UserError:
+    """Returns the error for a result with `doubts`, given how to train again."""
+    needed = self.declarations
     if self.unknown or CODE_VERSION in self.undeclared:
       needed.append(f'{KEEP}=True')
     problem = Problem(
@@ -319,6 +325,19 @@ def compare(
   # With the package's own code and data, only the starting model is the user's.
   unknown = [x for x in verdict.unknown if x in _WITHOUT_DIGEST.values()]
   return Verdict(verdict.changed, unknown)
+
+
+def compare_unstored(
+  work: Work, stage: record.Stage, reading: record.Reading
+) -> Verdict:
+  """Like `compare`, for a record that is only in memory."""
+  comparison = _Comparison(work, stage, set())
+  read = [*reading.streams]
+  comparison.parts((), read[0].key if read else '')
+  if reading.loss:
+    comparison.loss(*reading.loss)
+  comparison.data(read, whole=False, finds_all=False)
+  return comparison.verdict
 
 
 def refuse_changed(verdict: Verdict, workdir: pathlib.Path, kind: str) -> None:
