@@ -530,6 +530,7 @@ def check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
   is_seeded = run_dir.initial.exists() and not run_dir.branch.exists()
   started = run_dir.syncer_tape.exists() or is_seeded
   if started or any(run_dir.model.glob('*')):
+    is_complete = summary_lib.stored(workdir).get('status') == report.OK
     fix = 'name another'
     if run_dir.token.exists():
       fix += ', or resume it with its own runtime'
@@ -538,7 +539,7 @@ def check_is_new(workdir: pathlib.Path, params: PyTree = None) -> None:
       fix += f', and set branch_from={workdir} to continue from its model'
     problem = Problem(
       f'workdir={workdir}',
-      'the folder of another run',
+      f'the folder of {"a complete" if is_complete else "an earlier"} run',
       'a new one, or an empty one',
       f"{fix}; a finished run or another runtime's cannot be resumed in virtual time",
     )

@@ -242,7 +242,10 @@ class ResumingTest(parameterized.TestCase):
   def test_run_refuses_to_overwrite_or_misplace_a_model(self, runtime):
     self.copy(trained(1))
     shutil.rmtree(self.folder / 'tape')
-    cause = {'threads': 'a tape that is missing', 'virtual': 'of another run'}
+    cause = {
+      'threads': 'a tape that is missing',
+      'virtual': 'of an earlier run',
+    }
     with self.assertRaisesRegex(UserError, cause[runtime]):
       diloco_jax.run(TASK, make_run(STEPS), runtime, self.folder)
     with self.assertRaisesRegex(UserError, 'cannot hold arrays'):

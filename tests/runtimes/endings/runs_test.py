@@ -150,7 +150,7 @@ def _repeated_call(trial, capsys):
   trial.assert_is_right()
   before = trial.summary
   if trial.runtime == 'virtual' and trial.way != 'sweep':
-    with pytest.raises(UserError, match='folder of another run'):
+    with pytest.raises(UserError, match='folder of a complete run'):
       trial.start()
   else:
     assert trial.start() == 0

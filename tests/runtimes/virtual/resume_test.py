@@ -344,7 +344,7 @@ def test_an_interrupt_during_the_export_keeps_the_run(preset, tmp_path, capsys):
     == summary
   )
   assert f'branch_from={tmp_path}' in ''.join(capsys.readouterr())
-  with pytest.raises(UserError, match='another run'):
+  with pytest.raises(UserError, match='a complete run'):
     trial.run(trial.config(preset=preset, steps=16), tmp_path)
 
 
@@ -446,7 +446,7 @@ def test_other_settings_and_finished_runs_are_refused(tmp_path):
     tmp_path, trace=trial.TRACE, steps=24, **{'checkpoint.wall_every_s': 60.0}
   )
   assert trial.run(config, workdir).summary['resumes'] == 1
-  with pytest.raises(UserError, match='another run'):
+  with pytest.raises(UserError, match='a complete run'):
     trial.run(config, workdir)
 
 
