@@ -26,6 +26,8 @@ class Rate(enum.Enum):
   MUON = enum.auto()
   BESIDE_MUON = enum.auto()  # AdamW, for all but the hidden matrices.
   FACTOR = enum.auto()  # A factor of both rates of `values`.
+  SPLUS = enum.auto()
+  OUTER_ADAM = enum.auto()  # FedAdam's outer optimizer.
 
 
 def adamw_limit(width: int, tokens: int) -> float:
@@ -38,10 +40,14 @@ def adamw_limit(width: int, tokens: int) -> float:
 def fine_tuning(kind: Rate, width: int, *, has_adapters: bool) -> float:
   """Returns the default rate for a published model. That of a factor is AdamW's."""
   rate = 1e-4 * 576 / width
+  if kind is Rate.OUTER_ADAM:
+    rate = 0.001  # At FedAdam's default τ, it then never amplifies an update.
   if has_adapters:
     rate *= 10
   elif kind is Rate.MUON:
     rate *= 0.2 * math.sqrt(width)  # Its steps are then as large as AdamW's.
+  elif kind is Rate.SPLUS:
+    rate *= 0.2 * width  # It divides its steps by the width.
   return float(f'{rate:.2g}')
 
 

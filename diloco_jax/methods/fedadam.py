@@ -32,7 +32,7 @@ class _Moments(NamedTuple):
 def make(
   setup: common.Setup,
   lr: float = 0.5,
-  outer_lr: float = 0.01,
+  outer_lr: common.OuterAdamRate = 0.01,
   b1: float = 0.9,
   b2: float = 0.99,
   tau: float = 0.001,

@@ -71,7 +71,7 @@ def update(
 
 def make(
   setup: common.Setup,
-  lr: float = 0.075,
+  lr: common.SPlusRate = 0.075,
   adam_lr: common.RateBesideMuon = 0.03,
   outer_lr: float = 1.0,
   outer_momentum: float = 0.6,

@@ -92,6 +92,13 @@ def test_muon_is_fine_tuned_too(pretrained):
   assert args['lr_scale'] < 0.01
 
 
+def test_fedadam_and_splus_are_fine_tuned_too(pretrained):
+  for start, expected in ({}, (0.01, 0.075)), (pretrained, (0.001, 0.012)):
+    fedadam = resolved(start | {'method': 'fedadam'})
+    splus = resolved(start | {'method': 'splus'})
+    assert (fedadam.method_args['outer_lr'], rate(splus)) == expected
+
+
 @pytest.mark.parametrize('module', [quickstart, pretrain_tiny])
 def test_a_shipped_rate_yields_unless_it_is_assigned(pretrained, module):
   config = module.get_config()
@@ -182,6 +189,7 @@ SMOLLM2 = {'model.width': 576, 'model.heads': 9}
     {'method': 'diloco'},
     {'method': 'muloco'},
     {'method': 'decoupled_muloco'},
+    {'method': 'fedadam'},
   ],
 )
 @pytest.mark.parametrize('step', ['', '@best'])
