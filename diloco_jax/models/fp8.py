@@ -14,7 +14,6 @@ from jax.custom_derivatives import CustomVJPPrimal
 from jax.custom_derivatives import SymbolicZero
 import jax.numpy as jnp
 from jax.typing import DTypeLike
-import ml_dtypes
 
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
@@ -39,7 +38,8 @@ def _quantize(x: jax.Array, dtype: DTypeLike) -> _Quantized:
   NaN and infinite values are not clipped, so that the step is still skipped.
   """
   largest = jnp.max(jnp.abs(x)).astype(jnp.float32)
-  _, exponent = jnp.frexp(largest / float(ml_dtypes.finfo(dtype).max))
+  limit = float(jnp.finfo(dtype).max)  # type: ignore[no-untyped-call]
+  _, exponent = jnp.frexp(largest / limit)
   exponent = jnp.maximum(exponent, -_EXPONENT_MAX)
   values = x.astype(jnp.float32) * jnp.ldexp(jnp.float32(1), -exponent)
   return _Quantized(values.astype(dtype), jnp.ldexp(jnp.float32(1), exponent))

@@ -36,7 +36,8 @@ class Lengths(NamedTuple):
     ids = np.minimum(rows.astype(np.int64), len(self.usual) - 1)
     follows_special = self.usual[ids[:, :-1]] == 0
     targets = ids[:, 1:]
-    return np.where(follows_special, self.first[targets], self.usual[targets])
+    sizes = np.where(follows_special, self.first[targets], self.usual[targets])
+    return np.asarray(sizes, np.int64)
 
 
 @functools.cache

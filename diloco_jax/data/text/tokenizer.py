@@ -73,7 +73,7 @@ class Bytes:
   """UTF-8: no file, no mistakes, 256 tokens."""
 
   size = 256
-  end = None
+  end: int | None = None
 
   def encode(self, texts: Sequence[str]) -> list[Sequence[int]]:
     return [text.encode() for text in texts]
