@@ -31,6 +31,8 @@ from diloco_jax.training.placed_model import with_task_metrics
 
 # The most training batches from which the final model state is estimated.
 STATE_BATCHES = 800
+# Unless it has rare values, it is estimated from this share of the trained batches.
+_STATE_SHARE = 1 / 8
 
 
 class Occasion(NamedTuple):
@@ -67,16 +69,31 @@ def _from_batch(
   yield from batches
 
 
+def _batch_counts(trained: int, *, is_final: bool) -> tuple[int, int]:
+  """Returns the usual and the highest number of batches in an estimate of the state.
+
+  Args:
+    trained: The number of batches that all islands together have trained on.
+    is_final: Whether the estimate is that of the final model.
+  """
+  few = running_statistics.FEW_BATCHES
+  most = max(few, min(STATE_BATCHES, trained)) if is_final else few
+  return max(few, min(most, math.ceil(_STATE_SHARE * trained))), most
+
+
 def _in_turn(
-  task: entry.HasBatches, leases: Sequence[Lease], end: int, *, is_final: bool
+  task: entry.HasBatches,
+  leases: Sequence[Lease],
+  end: int,
+  wanted: int,
+  *,
+  is_final: bool,
 ) -> Iterator[tuple[int, PyTree]]:
-  """Yields numbered batches, for which the leases take turns.
+  """Yields about `wanted` numbered batches, for which the leases take turns.
 
   They are the last before each lease's batch `end`. Their number does not depend on
   which leases can be read, so the processes of one mesh run the same programs.
   """
-  most = STATE_BATCHES if is_final else 0
-  wanted = max(running_statistics.FEW_BATCHES, min(most, end * len(leases)))
   each = math.ceil(wanted / len(leases))
   count = each * len(leases)
   of = functools.partial(
@@ -278,13 +295,17 @@ class ModelEvaluation:
         held_out,
       )
     leases, end = self._state_leases(occasion.step)
+    is_final = occasion.is_final
+    usual, most = _batch_counts(end * len(leases), is_final=is_final)
+    read = functools.partial(
+      _in_turn, self._model.task, leases, end, is_final=is_final
+    )
     return running_statistics.settled(
       lambda state, batch: forward(state, batch)[1],
       self._model.init_state(),
-      functools.partial(
-        _in_turn, self._model.task, leases, end, is_final=occasion.is_final
-      ),
+      functools.partial(read, usual),
       trained,
+      functools.partial(read, most) if most > usual else None,
     )
 
   def _dispatched(

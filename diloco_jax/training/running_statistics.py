@@ -8,15 +8,20 @@ two candidates, of which the one with the lower loss on training batches is used
   batch, but it can miss a rare feature.
 * The islands' moving averages have seen such a feature, and also the corrupt batch.
 
-Other state is learned, such as the codebook of a VQ-VAE. The parameters were
-trained for it, so it continues from an island's trained state. So does an average that
-the model corrects by a counter. An average of the weights is kept as the island has it.
+The mean is taken over the most recent batches. More batches are read only if a variance,
+or another statistic that is never negative, shows signs of rare values.
+
+Other state is learned, such as the codebook of a VQ-VAE. The parameters were trained
+for it, so its candidates are an island's trained state and a continuation of that state.
+The same holds for an average that the model corrects by a counter. An average of the
+weights is kept as the island has it.
 """
 
 from collections.abc import (
   Callable,
   Collection,
   Iterable,
+  Iterator,
   Mapping,
   Sequence,
 )
@@ -33,6 +38,7 @@ import numpy.typing as npt
 from diloco_jax.pytrees import PyTree
 from diloco_jax.storage import named
 from diloco_jax.training import local_shards
+from diloco_jax.training import state_comparison
 from diloco_jax.training import validation
 
 _SHIFTS = (1024.0, 4096.0)  # Large, so that rounding hardly affects the slope.
@@ -40,11 +46,15 @@ _TOLERANCE = 1e-6
 _SAME = 0.01  # A relative difference that rounding to bfloat16 explains.
 _SAMPLE_BATCHES = 7  # The momentum is measured on the median of these.
 FEW_BATCHES = 50  # Learned state continues for these.
-# A corrupt batch harms all ordinary batches, and a rare feature only its own.
-_MOST = 0.95
 _ENDS = 4
+_EXTREME = 10.0  # A batch's value is extreme if it is this many times the mean.
+_UNSEEN = (
+  2.0  # An average this many times the highest value has seen other values.
+)
+_RARE_BATCHES = 16  # The most batches with extreme values in a comparison.
 
 Update = Callable[[PyTree, PyTree], PyTree]  # (state, batch) -> state
+Read = Callable[[], Iterable[PyTree]]  # Returns batches from the first one on.
 _Step = Callable[[PyTree], PyTree]
 
 
@@ -57,10 +67,10 @@ class Trained(NamedTuple):
   ]  # With the loss.
   params: PyTree = None  # Those whose state is estimated.
   # Returns the loss of a state on a batch in evaluation mode, or NaN.
-  evaluate: Callable[[PyTree, PyTree], float] = lambda *_: math.nan
+  evaluate: state_comparison.Evaluate = lambda *_: math.nan
   mean: PyTree = None  # Of the states of all islands, if it is known.
   # Returns the batches of the comparison if `evaluate` accepts no training batch.
-  held_out: Callable[[], Iterable[PyTree]] = tuple
+  held_out: Read = tuple
 
 
 def _on_host(state: PyTree, leaves: Iterable[int]) -> dict[int, PyTree]:
@@ -257,6 +267,24 @@ def _median_batch(
   return batches[int(order[(len(order) - 1) // 2])]
 
 
+class _Reader:
+  """Reads batches repeatedly, beginning with the first that keeps a state finite.
+
+  The first reading continues that of the sample, because seeking can be slow.
+  """
+
+  def __init__(self, update: Update, state: PyTree, read: Read) -> None:
+    self._open = lambda: itertools.dropwhile(
+      lambda batch: _spoils(state, update(state, batch)), read()
+    )
+    unread = self._open()
+    self.sample = list(itertools.islice(unread, _SAMPLE_BATCHES))
+    self._opened = [itertools.chain(self.sample, unread)]
+
+  def __call__(self) -> Iterator[PyTree]:
+    return self._opened.pop() if self._opened else self._open()
+
+
 def _of_batch(
   state: PyTree, new: PyTree, momenta: Mapping[int, float]
 ) -> dict[int, PyTree]:
@@ -274,10 +302,16 @@ class _WinsorizedMean:
     self._ends: list[PyTree] = []  # The two lowest and the two highest values.
     self._inner: PyTree = 0.0  # The sum of the others.
     self._count = 0
+    self.lowest: PyTree = np.inf
+    self.highest: PyTree = -np.inf
+    self.highest_at: PyTree = 0  # The number of each highest value's batch.
 
-  def add(self, value: PyTree) -> None:
+  def add(self, value: PyTree, number: int) -> None:
     self._count += 1
+    self.highest_at = np.where(value > self.highest, number, self.highest_at)
     self._ends = list(np.sort([*self._ends, value], axis=0))
+    self.lowest = self._ends[0]
+    self.highest = self._ends[-1]
     if len(self._ends) > _ENDS:
       self._inner += self._ends.pop(_ENDS // 2)
 
@@ -287,51 +321,161 @@ class _WinsorizedMean:
     return (self._inner + 2 * (self._ends[1] + self._ends[2])) / self._count
 
 
+class _Estimate(NamedTuple):
+  """A state with the winsorized means of some batches."""
+
+  state: PyTree
+  means: Mapping[int, _WinsorizedMean]
+  batch_count: int
+
+
 def _estimated(
   update: Update,
   state: PyTree,
   batches: Iterable[PyTree],
   momenta: Mapping[int, float],
-) -> PyTree:
-  """Returns the state with the winsorized means, given one with usual values."""
+  gives_up: Callable[[_Estimate], bool] = lambda _: False,
+) -> _Estimate:
+  """Returns the winsorized means, given a state with usual values.
+
+  The other leaves continue over the first `FEW_BATCHES`. After those, it asks
+  `gives_up` whether to stop.
+  """
   means = {k: _WinsorizedMean() for k in momenta}
   read = itertools.islice(batches, None if momenta else FEW_BATCHES)
+  number = 0
   for number, batch in enumerate(read):
+    if number == FEW_BATCHES and gives_up(_Estimate(state, means, number)):
+      break
     if _spoils(state, new := update(state, batch)):
       continue
     for k, x in _of_batch(state, new, momenta).items():
-      means[k].add(x)
+      means[k].add(x, number)
     # Every batch moves usual values, so an outlier cannot round others away.
     if number < FEW_BATCHES:
       state = _mixed(new, state, momenta)
     # A momentum that grows with a counter draws each value towards these.
     if number >= _ENDS:
       state = _replaced(state, {k: x.result() for k, x in means.items()})
-  return _replaced(state, {k: x.result() for k, x in means.items()})
+  state = _replaced(state, {k: x.result() for k, x in means.items()})
+  return _Estimate(state, means, number + 1)
 
 
-def _better(
-  evaluate: Callable[[PyTree, PyTree], float],
-  states: tuple[PyTree, PyTree],
-  batches: Iterable[PyTree],
-  otherwise: Callable[[], Iterable[PyTree]] | None = None,
-) -> PyTree:
-  """Returns the state that is better on most batches, or else on average.
+def _scales(
+  estimate: _Estimate, averaged: PyTree
+) -> Iterator[tuple[_WinsorizedMean, PyTree]]:
+  """Yields the mean and the islands' average of each leaf that is never negative.
 
-  Without a finite loss, also on the batches of `otherwise`, it returns the first. For
-  equal losses, it returns the second.
+  A model divides by such values, so one that is far too small ruins a prediction.
   """
-  found = [[evaluate(state, batch) for state in states] for batch in batches]
-  losses = np.array(found).reshape(-1, 2)
-  is_finite = np.isfinite(losses)
-  losses = np.where(is_finite, losses, np.inf)[is_finite.any(axis=1)]
-  if not len(losses):
-    return _better(evaluate, states, otherwise()) if otherwise else states[0]
-  for own, other in (0, 1), (1, 0):
-    if np.mean(losses[:, own] < losses[:, other]) >= _MOST:
-      return states[own]
-  first, second = losses.mean(axis=0)
-  return states[0] if first < second else states[1]
+  for k, average in _on_host(averaged, estimate.means).items():
+    mean = estimate.means[k]
+    rounding = _SAME * np.max(np.maximum(mean.highest, average))
+    if np.min(mean.lowest) >= -rounding:
+      yield mean, average
+
+
+def _may_miss_rare_values(estimate: _Estimate, averaged: PyTree) -> bool:
+  """Returns whether a scale is zero, has extreme values, or is larger on the islands."""
+  return any(
+    np.any(mean.highest >= _EXTREME * mean.result())
+    or np.any(average >= _UNSEEN * mean.highest)
+    for mean, average in _scales(estimate, averaged)
+  )
+
+
+def _rare_batches(
+  estimate: _Estimate, averaged: PyTree, read: Read
+) -> Iterator[PyTree] | None:
+  """Returns the batches whose values exceed either candidate the most, if any do."""
+  excess = np.zeros(estimate.batch_count)
+  for mean, average in _scales(estimate, averaged):
+    smaller = np.minimum(mean.result(), average)
+    ratio = mean.highest / np.maximum(smaller, np.finfo(np.float32).tiny)
+    np.fmax.at(excess, mean.highest_at, ratio)
+  largest = np.argsort(-excess)[:_RARE_BATCHES]
+  numbers = {int(k) for k in largest if excess[k] >= _EXTREME}
+  if not numbers:
+    return None
+  numbered = zip(range(max(numbers) + 1), read(), strict=False)
+  return (batch for number, batch in numbered if number in numbers)
+
+
+def _with_statistics(
+  update: Update,
+  initial: PyTree,
+  usual: PyTree,
+  leaves: Collection[int],
+  trained: Trained,
+  read: Read,
+  read_more: Read | None,
+) -> PyTree:
+  """Returns the state with the better candidate for its statistics.
+
+  Args:
+    update: A forward pass in training mode, which returns the new state.
+    initial: A state whose statistics have their initial values.
+    usual: A batch that is no outlier.
+    leaves: The positions of the statistics.
+    trained: Has the islands' averages.
+    read: Returns the most recent batches.
+    read_more: Returns a longer series of batches, if one exists.
+  """
+  momenta = _momenta(lambda state: update(state, usual), initial)
+  momenta = {k: m for k, m in momenta.items() if k in leaves}
+  first = _of_batch(initial, update(initial, usual), momenta)
+  start = _replaced(initial, first)
+  islands = trained.state if trained.mean is None else trained.mean
+  averaged = _mixed(initial, islands, leaves)
+
+  def needs_more(estimate: _Estimate) -> bool:
+    return bool(read_more) and _may_miss_rare_values(estimate, averaged)
+
+  source = read
+  estimate = _estimated(update, start, source(), momenta, needs_more)
+  if read_more and needs_more(estimate):
+    source = read_more
+    estimate = _estimated(update, start, source(), momenta)
+  estimated = _mixed(initial, estimate.state, leaves)
+  if not _change(averaged, initial):
+    return estimated  # No island has taken a step.
+  return state_comparison.better(
+    trained.evaluate,
+    (averaged, estimated),
+    read(),
+    held_out=trained.held_out,
+    rare=_rare_batches(estimate, averaged, source),
+    rare_weight=1 / estimate.batch_count,
+  )
+
+
+def _as_bytes(state: PyTree) -> list[bytes]:
+  return [np.asarray(x).tobytes() for x in named.named(state).values()]
+
+
+def _learned(
+  update: Update,
+  initial: PyTree,
+  trained: Trained,
+  leaves: Collection[int],
+  read: Read,
+  read_more: Read,
+) -> PyTree:
+  """Returns the island's state, with these leaves continued if that is better.
+
+  They continue over the older batches. The island's state depends most on the recent
+  ones, so one corrupt batch seldom harms both candidates.
+  """
+  if not leaves:
+    return trained.state
+  continued = _estimated(update, trained.state, read_more(), {}).state
+  continued = _mixed(trained.state, continued, leaves)
+  if _as_bytes(trained.state) == _as_bytes(initial):
+    return continued  # No island has taken a step.
+  candidates = trained.state, continued
+  return state_comparison.better(
+    trained.evaluate, candidates, read(), held_out=trained.held_out
+  )
 
 
 def mean_of(states: Iterable[tuple[int, PyTree]]) -> PyTree:
@@ -355,9 +499,10 @@ def mean_of(states: Iterable[tuple[int, PyTree]]) -> PyTree:
 
 def settled(
   update: Update,
-  state: PyTree,
-  read: Callable[[], Iterable[PyTree]],
+  initial: PyTree,
+  read: Read,
   trained: Trained | None = None,
+  read_more: Read | None = None,
 ) -> PyTree:
   """Returns the state for some parameters, given their training batches.
 
@@ -366,42 +511,46 @@ def settled(
 
   Args:
     update: A forward pass in training mode, which returns the new state.
-    state: The initial state, on devices.
-    read: Returns the batches, for the estimate and again for the comparison.
+    initial: The initial state, on devices.
+    read: Returns the most recent batches, for the estimate and the comparisons.
     trained: Replaces all of the initial state except for mere statistics. Without
       it, no island has trained yet, and there is nothing to compare.
+    read_more: Returns a longer series of batches that begins earlier, if one exists.
   """
-  initial = state
-  unread = itertools.dropwhile(
-    lambda batch: _spoils(initial, update(initial, batch)), read()
-  )
-  sample = list(itertools.islice(unread, _SAMPLE_BATCHES))
+  if trained is None and read_more:
+    read = read_more  # No island's average would reveal rare values.
+  read = _Reader(update, initial, read)
+  sample = read.sample
   if not sample:
-    return trained.state if trained else state
+    return trained.state if trained else initial
   # An outlier would hide the momentum behind rounding errors.
-  usual = _median_batch(update, state, sample)
+  usual = _median_batch(update, initial, sample)
 
   def step(state: PyTree) -> PyTree:
     return update(state, usual)
 
-  momenta = _momenta(step, state)
-  if trained is not None:
-    averages = momenta | _trained_momenta(step, trained.state, state)
-    kept = _of_weights(update, state, trained, sample, averages)
-    corrected = _bias_corrected(trained, state, usual, averages)
-    others = averages.keys() - {*kept, *corrected}
-    statistics = _statistics(trained, state, usual, others)
-    update = functools.partial(_keeping, update, kept)
-    state = _mixed(trained.state, state, statistics)
-    momenta = {
-      k: m for k, m in _momenta(step, state).items() if k in statistics
-    }
-  state = _replaced(state, _of_batch(state, step(state), momenta))
-  state = _estimated(update, state, itertools.chain(sample, unread), momenta)
-  if trained is None or not momenta:
+  momenta = _momenta(step, initial)
+  if trained is None:
+    start = _replaced(initial, _of_batch(initial, step(initial), momenta))
+    return _estimated(update, start, read(), momenta).state
+  averages = momenta | _trained_momenta(step, trained.state, initial)
+  kept = _of_weights(update, initial, trained, sample, averages)
+  corrected = _bias_corrected(trained, initial, usual, averages)
+  others = averages.keys() - {*kept, *corrected}
+  statistics = _statistics(trained, initial, usual, others)
+  leaves = jax.tree.leaves(initial)
+  learned = set(range(len(leaves))) - {*kept, *statistics}
+  continuing = functools.partial(_keeping, update, kept)
+  state = _learned(
+    continuing, initial, trained, learned, read, read_more or read
+  )
+  if not statistics:
     return state
-  mean = trained.state if trained.mean is None else trained.mean
-  averaged = _mixed(state, mean, momenta)
-  if not _change(averaged, _mixed(state, initial, momenta)):
-    return state  # No island has taken a step.
-  return _better(trained.evaluate, (averaged, state), read(), trained.held_out)
+  # Counters and random keys advance, as they do in training.
+  fixed = {*kept, *(k for k in learned if validation.is_float(leaves[k]))}
+  estimating = functools.partial(_keeping, update, fixed)
+  start = _mixed(state, initial, statistics)
+  found = _with_statistics(
+    estimating, start, usual, statistics, trained, read, read_more
+  )
+  return _mixed(state, found, statistics)

@@ -122,7 +122,7 @@ def test_every_island_supplies_as_many_batches(islands):
       return itertools.repeat(np.int32([lease.lane]))
 
   leases = [Lease(k, islands, 0, -1) for k in range(islands)]
-  found = model_evaluation._in_turn(Task(), leases, 0, is_final=False)
+  found = model_evaluation._in_turn(Task(), leases, 0, 50, is_final=False)
   read = [int(x[0]) for _, x in found]
   assert len(read) >= 50 and set(np.bincount(read)) == {len(read) // islands}
 
@@ -146,7 +146,8 @@ class Positioned:
 
 def test_a_periodic_evaluation_seeks_in_a_loader_with_a_position():
   whole = Lease(0, 1, 0, -1)
-  found = model_evaluation._in_turn(Positioned(), [whole], 99, is_final=False)
+  task = Positioned()
+  found = model_evaluation._in_turn(task, [whole], 99, 50, is_final=False)
   wanted = itertools.islice(Positioned().batches('train', whole), 49, 99)
   np.testing.assert_equal([x for _, x in found], list(wanted))
 
@@ -165,31 +166,145 @@ def test_the_last_batches_are_read_if_the_task_seeks(
   task, end, is_final, expected
 ):
   leases = [Lease(0, 1, 0, -1)]
-  found = model_evaluation._in_turn(task, leases, end, is_final=is_final)
+  _, most = model_evaluation._batch_counts(end, is_final=is_final)
+  found = model_evaluation._in_turn(task, leases, end, most, is_final=is_final)
   assert [x[0] for _, x in found] == list(expected)
 
 
 @pytest.mark.parametrize(
-  ('losses', 'winner'),
+  ('trained', 'is_final', 'counts'),
   [
-    ([(2, 1)] * 96 + [(0, 1e9)] * 4, 1),  # It is worse only on corrupt batches.
-    ([(2, 1)] * 90 + [(0, 1e9)] * 10, 0),
-    ([(1, np.nan)] * 10 + [(2, 1)] * 90, 0),
-    ([(np.nan, np.nan)] * 50 + [(2, 1)] * 50, 1),
-    ([(np.nan, np.nan)] * 50, 0),
+    (20, True, (50, 50)),
+    (384, True, (50, 384)),
+    (1600, True, (200, 800)),
+    (10**6, True, (800, 800)),
+    (10**6, False, (50, 50)),
   ],
 )
-def test_the_better_state(losses, winner):
-  assert running_statistics._better(lambda k, x: x[k], (0, 1), losses) == winner
+def test_an_estimate_usually_reads_an_eighth_of_a_run(
+  trained, is_final, counts
+):
+  assert model_evaluation._batch_counts(trained, is_final=is_final) == counts
 
 
-def test_held_out_batches_decide_only_if_no_training_batch_has_a_loss():
-  def better(losses):
-    return running_statistics._better(
-      lambda k, x: x[k], (0, 1), losses, lambda: [(2, 1)]
+class Scaled:
+  """Divides its inputs by the root of their mean square, which it tracks."""
+
+  def __init__(self, *, is_learned=False):
+    self.is_learned = is_learned
+    self.passes = 0
+
+  def forward(self, state, batch):
+    self.passes += 1
+    new = 0.9 * np.asarray(state['square']) + 0.1 * np.mean(batch**2, axis=0)
+    loss = self._loss(state, batch) if self.is_learned else 0.0
+    return loss, {'square': jax.device_put(np.float32(new))}
+
+  def evaluate(self, state, batch):
+    self.passes += 1
+    return self._loss(state, batch)
+
+  def _loss(self, state, batch):
+    """The first input is the target, and the second has a small weight."""
+    x = batch / np.sqrt(np.asarray(state['square']) + 1e-5)
+    return float(np.mean((x[:, 0] + 0.1 * x[:, 1] - batch[:, 0]) ** 2) + 0.1)
+
+  def settled(self, batches, own):
+    """Returns the mean squares, given 800 batches and those of an island."""
+    own = {'square': jnp.float32(own)}
+    found = running_statistics.settled(
+      lambda *x: self.forward(*x)[1],
+      {'square': jnp.ones(2)},
+      lambda: batches[-200:],
+      running_statistics.Trained(own, self.forward, evaluate=self.evaluate),
+      lambda: batches,
     )
+    return np.asarray(found['square'])
 
-  assert (better([(np.nan, np.nan)]), better([(1, 2)])) == (1, 0)
+
+def _gaussian_batches():
+  return np.random.default_rng(0).normal(size=(800, 16, 2))
+
+
+@pytest.mark.parametrize('own', [(1.0, 1.0), (1.5, 1.0), (0.5, 0.5)])
+def test_healthy_statistics_take_few_forward_passes(own):
+  model = Scaled()
+  found = model.settled(_gaussian_batches(), own)
+  np.testing.assert_allclose(found, 1, rtol=0.06)
+  assert model.passes < 350  # Estimating and comparing on all would take 2,400.
+
+
+@pytest.mark.parametrize(
+  ('positions', 'own'),
+  [
+    ([100, 300, 500], 0.0),  # The islands have forgotten the feature.
+    ([100, 300, 500], 0.2),
+    ([300], 0.2),  # The winsorized mean ignores it.
+    ([790], 0.2),
+  ],
+)
+def test_a_feature_that_the_compared_batches_lack_is_kept(positions, own):
+  batches = _gaussian_batches()
+  batches[:, :, 1] = 0
+  batches[positions, 0, 1] = 30
+  model = Scaled()
+  assert model.settled(batches, (1.0, own))[1] > 0.1
+  # The estimate on the recent batches has stopped early.
+  assert model.passes < 1000
+
+
+def test_a_larger_average_on_the_islands_extends_the_estimate():
+  batches = _gaussian_batches()
+  batches[:600:20, 0, 1] = 100
+  found = Scaled().settled(batches, (3.0, 20.0))
+  np.testing.assert_allclose(found, np.mean(batches**2, (0, 1)), rtol=0.05)
+
+
+@pytest.mark.parametrize('position', [5, 605, 790])
+def test_a_corrupt_batch_does_not_ruin_a_statistic(position):
+  batches = _gaussian_batches()
+  batches[position] *= 1e4
+  found = Scaled().settled(batches, (1e4, 1e4))
+  np.testing.assert_allclose(found, 1, rtol=0.06)
+
+
+@pytest.mark.parametrize(
+  ('position', 'own'),
+  [
+    (45, 1.0),  # Only the continuation has read it.
+    (605, 1.0),  # It is among the batches of the comparison.
+    (605, 50.0),
+    (790, 50.0),
+  ],
+)
+def test_a_corrupt_batch_does_not_ruin_a_learned_state(position, own):
+  batches = _gaussian_batches()
+  batches[position] *= 1e4
+  found = Scaled(is_learned=True).settled(batches, (own, own))
+  np.testing.assert_allclose(found, 1, rtol=0.4)
+
+
+def test_statistics_are_estimated_with_the_learned_state_that_wins():
+  def step(state, batch):
+    shifted = batch - state['shift']
+    new = {'shift': batch, 'mean': shifted}
+    return shifted.sum(), {k: 0.9 * x + 0.1 * new[k] for k, x in state.items()}
+
+  def evaluate(state, batch):
+    return float(abs(batch - state['shift']).sum() + abs(state['mean']).sum())
+
+  recent = [jnp.ones(2)] * 50
+  found = running_statistics.settled(
+    lambda *x: step(*x)[1],
+    {'shift': jnp.zeros(2), 'mean': jnp.zeros(2)},
+    lambda: recent,
+    running_statistics.Trained(
+      {'shift': jnp.ones(2), 'mean': jnp.ones(2)}, step, evaluate=evaluate
+    ),
+    lambda: [*recent[1:], jnp.full(2, 1e4), *recent],
+  )
+  np.testing.assert_allclose(found['shift'], 1)
+  np.testing.assert_allclose(found['mean'], 0, atol=1e-5)
 
 
 def test_the_islands_mean_follows_their_steps():
