@@ -10,6 +10,7 @@ import itertools
 import pathlib
 import statistics
 from typing import NamedTuple
+from unittest import mock
 
 from flax import linen
 import jax
@@ -21,6 +22,7 @@ import diloco_jax
 from diloco_jax.data.samples import Lease
 from diloco_jax.pytrees import PyTree
 from diloco_jax.tasks import LinenTask
+from diloco_jax.training.model_evaluation import ModelEvaluation
 from experiments import results
 
 HERE = pathlib.Path(__file__).parent
@@ -128,7 +130,8 @@ def of_loop(data: Data, seed: int) -> float:
   return float(loss_of(found, jax.numpy.asarray(data.test[1])))
 
 
-def of_run(case: str, data: Data, seed: int) -> float:
+def of_run(case: str, data: Data, seed: int) -> results.Row:
+  """Returns the held-out loss, and the forward passes outside of training."""
   x, y = data.train
 
   def batches(split: str, lease: Lease | None) -> Iterable[Batch]:
@@ -148,8 +151,14 @@ def of_run(case: str, data: Data, seed: int) -> float:
     config.preset = 'diloco'
   tx = optax.adam(optax.cosine_decay_schedule(0.01, STEPS))
   task = LinenTask(_model(data), loss, batches)
-  result = diloco_jax.run(task, config, 'virtual', inner_optimizer=tx)
-  return float(result.summary['eval_loss'])
+  with mock.patch.object(
+    ModelEvaluation, '_run', autospec=True, side_effect=ModelEvaluation._run
+  ) as forward:
+    result = diloco_jax.run(task, config, 'virtual', inner_optimizer=tx)
+  return {
+    'eval_loss': float(result.summary['eval_loss']),
+    'forward_passes': forward.call_count,
+  }
 
 
 def main() -> None:
@@ -161,8 +170,11 @@ def main() -> None:
   for case, arm, seed in itertools.product(cases, arms, args.seeds):
     if (case, arm, seed) not in done:
       data = data_of(case, seed)
-      loss = of_loop(data, seed) if arm == LOOP else of_run(case, data, seed)
-      row = {'case': case, 'arm': arm, 'seed': seed, 'eval_loss': loss}
+      row = {'case': case, 'arm': arm, 'seed': seed}
+      if arm == LOOP:
+        row |= {'eval_loss': of_loop(data, seed)}
+      else:
+        row |= of_run(case, data, seed)
       results.keep(HERE, row, key)
   rows = results.read(HERE)
   for case in cases:
