@@ -519,8 +519,8 @@ def settled(
   """
   if trained is None and read_more:
     read = read_more  # No island's average would reveal rare values.
-  read = _Reader(update, initial, read)
-  sample = read.sample
+  recent = _Reader(update, initial, read)
+  sample = recent.sample
   if not sample:
     return trained.state if trained else initial
   # An outlier would hide the momentum behind rounding errors.
@@ -532,7 +532,7 @@ def settled(
   momenta = _momenta(step, initial)
   if trained is None:
     start = _replaced(initial, _of_batch(initial, step(initial), momenta))
-    return _estimated(update, start, read(), momenta).state
+    return _estimated(update, start, recent(), momenta).state
   averages = momenta | _trained_momenta(step, trained.state, initial)
   kept = _of_weights(update, initial, trained, sample, averages)
   corrected = _bias_corrected(trained, initial, usual, averages)
@@ -542,7 +542,7 @@ def settled(
   learned = set(range(len(leaves))) - {*kept, *statistics}
   continuing = functools.partial(_keeping, update, kept)
   state = _learned(
-    continuing, initial, trained, learned, read, read_more or read
+    continuing, initial, trained, learned, recent, read_more or recent
   )
   if not statistics:
     return state
@@ -551,6 +551,6 @@ def settled(
   estimating = functools.partial(_keeping, update, fixed)
   start = _mixed(state, initial, statistics)
   found = _with_statistics(
-    estimating, start, usual, statistics, trained, read, read_more
+    estimating, start, usual, statistics, trained, recent, read_more
   )
   return _mixed(state, found, statistics)
