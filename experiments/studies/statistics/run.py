@@ -2,7 +2,8 @@
 
   python -m experiments.studies.statistics.run [--seeds=0,1,2] [--table]
 
-To add the lines of another version, put its package first on PYTHONPATH and use -P.
+To add the lines of another version from 0.12.0 on, put its package first on PYTHONPATH
+and use -P.
 """
 
 from collections.abc import Iterable
