@@ -37,6 +37,10 @@ class UserError(Exception):
     return '\n'.join(str(problem) for problem in self.problems)
 
 
+class NotAdmittedError(UserError):
+  """The syncer refuses the token or the invitation."""
+
+
 def check_all(checks: Iterable[Callable[[], Any]]) -> None:
   """Raises UserError with the problems of all checks that raise one."""
   problems: list[Problem] = []

@@ -290,7 +290,7 @@ SUBCOMMANDS = {
         "Let this participant read the run's token folders from the syncer."),
       flag('skypilot', _LOCAL_FILE,
            'Receives a SkyPilot managed job that joins as this participant. A '
-           'wheel of this installation is written beside it.'),
+           'wheel of this installation and its pins are written beside it.'),
       flags.BooleanFlag('list', False, 'List the invitations.'),
       flag('revoke', Kind('NAME', 'a name'), 'Disconnect this participant.'),
     ),
@@ -307,8 +307,8 @@ SUBCOMMANDS = {
            "Receives the island's event log and metrics and, with --index, its "
            "checkpoints. It may be the syncer's gs:// or s3:// URL."),
       flag('wait_s', _number(float, 1),
-           'Exit with 2 after waiting this long for a syncer, whose run may '
-           'have ended. By default, it keeps waiting.'),
+           'Save and exit with 2 after this many seconds without contact with '
+           'the syncer. By default, an invited island outlasts any outage.'),
       *_PROCESS,
     ),
     ('invite|token_file',),

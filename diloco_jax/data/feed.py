@@ -30,6 +30,7 @@ from diloco_jax.pytrees import PyTree
 AHEAD = 2  # batches of each worker that wait in the island's process
 START_S = 60.0  # a new worker's first batch may take so much longer
 TRIES_MAX = 3  # failures of workers at the same batch
+_POLL_S = 0.5
 
 # A fork of a process that runs JAX may hang: its threads are not copied.
 _PROCESSES = multiprocessing.get_context('spawn')
@@ -69,10 +70,15 @@ class Feed(Iterator[Any]):
     self.work_s = 0.0
     self.restarts = 0  # of workers
     self.watcher: Watcher | None = None
+    self.is_waiting = False  # Whether a batch is being made or awaited.
 
   def __next__(self) -> Any:
     began = time.perf_counter()
-    batch = self._take()
+    self.is_waiting = True
+    try:
+      batch = self._take()
+    finally:
+      self.is_waiting = False
     self.wait_s += time.perf_counter() - began
     if self.watcher:
       self.watcher.see(batch)
@@ -106,7 +112,13 @@ class Feed(Iterator[Any]):
 class WorkerFeed(Feed):
   """Batches that processes of their own make ahead, in turn."""
 
-  def __init__(self, batches: Any, workers: int, stall_s: float):
+  def __init__(
+    self,
+    batches: Any,
+    workers: int,
+    stall_s: float,
+    is_outage: Callable[[], bool] = bool,
+  ):
     """Starts the workers.
 
     Args:
@@ -114,10 +126,13 @@ class WorkerFeed(Feed):
         and can be pickled.
       workers: processes.
       stall_s: after so long without a batch a worker is replaced.
+      is_outage: Returns whether the source is known to be unreachable, which is no
+        stall. It raises InterruptedError to end the wait for a batch.
     """
     assert workers > 0
     super().__init__(batches)
     self._stall_s = stall_s
+    self._is_outage = is_outage
     self._due = Order(0, batches.position)  # the workers' threads read it
     self._failures = 0  # since the last batch that a worker made
     self._example: PyTree = None  # A nested batch that was made here.
@@ -193,11 +208,23 @@ class WorkerFeed(Feed):
       each = self._workers[place]
       patience_s = self._stall_s + (0.0 if each.ready.is_set() else START_S)
       try:
-        return each.get(patience_s)
+        return self._await(each, patience_s)
       except queue.Empty:
         self._replace(place, f'no batch for {patience_s:g} s')
       except _LostError as e:
         self._replace(place, str(e))
+
+  def _await(self, maker: '_Worker', patience_s: float) -> Made:
+    """Like `_Worker.get`, but counts the time from the end of any outage."""
+    deadline = time.monotonic() + patience_s
+    while True:
+      try:
+        return maker.get(min(_POLL_S, patience_s))
+      except queue.Empty:
+        if self._is_outage():
+          deadline = time.monotonic() + patience_s
+        elif time.monotonic() >= deadline:
+          raise
 
   def _replace(self, place: int, why: str) -> None:
     """Raises RuntimeError where that has not helped before."""
@@ -257,7 +284,12 @@ def can_turn(batches: Any, lanes: int) -> bool:
   return settable and getattr(batches, 'lanes', None) == lanes
 
 
-def start(batches: Iterator[Any], workers: int, stall_s: float) -> Feed:
+def start(
+  batches: Iterator[Any],
+  workers: int,
+  stall_s: float,
+  is_outage: Callable[[], bool] = bool,
+) -> Feed:
   """A task's batches, with so many workers; see `WorkerFeed`.
 
   Raises:
@@ -274,7 +306,7 @@ def start(batches: Iterator[Any], workers: int, stall_s: float) -> Feed:
       'or set data.workers=0',
     )
     raise UserError([problem])
-  return WorkerFeed(batches, workers, stall_s)
+  return WorkerFeed(batches, workers, stall_s, is_outage)
 
 
 class _Worker:

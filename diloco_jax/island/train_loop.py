@@ -25,13 +25,21 @@ def steps(
   """Trains a joined island until the run is over, and yields after each step.
 
   If `enough` is given, the batches may end after so many, and the island then waits
-  for the others.
+  for the others. They raise InterruptedError if the island is about to leave, which
+  ends them too, so that it can still save its last step.
   """
   endless, counts = validation.endless(batches), itertools.count()
+  is_interrupted = False
 
   def take(index: int) -> tuple[int, Any] | None:
+    nonlocal is_interrupted
     may_end = enough is not None and next(counts) >= enough
-    batch = next(batches, None) if may_end else next(endless)
+    batch = None
+    try:
+      if not is_interrupted:
+        batch = next(batches, None) if may_end else next(endless)
+    except InterruptedError:
+      is_interrupted = True
     return None if batch is None else (tokens(batch), step.place(batch, index))
 
   params = island.params

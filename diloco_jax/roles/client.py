@@ -18,6 +18,7 @@ from diloco_jax.config.schema import RunConfig
 from diloco_jax.config.schema import config_hash
 from diloco_jax.config.schema import differing_keys
 from diloco_jax.data.provenance import Fingerprint
+from diloco_jax.errors import NotAdmittedError
 from diloco_jax.errors import Problem
 from diloco_jax.errors import UserError
 from diloco_jax.host.clock import Clock
@@ -151,7 +152,7 @@ def not_admitted(address: str, why: str) -> UserError:
   if 'invitation' not in why:
     got = f'the token was refused ({why})' if why else 'the token was refused'
     fix = 'pass --token_file=DIR/token of the run, or an invitation to it'
-  return UserError([Problem(f'syncer {address}', got, '', fix)])
+  return NotAdmittedError([Problem(f'syncer {address}', got, '', fix)])
 
 
 def _ask(
@@ -180,16 +181,14 @@ def _ask(
         ' have started yet, or its run may have ended'
       )
       logs.remark('waiting', text)
-  raise UserError(
-    [
-      Problem(
-        f'syncer {address}',
-        f'no answer within {timeout_s:g} s; {endpoint.trouble}'.rstrip('; '),
-        'a running syncer',
-        'check the address, the port and the firewall',
-      )
-    ]
-  )
+  raise no_answer(address, timeout_s, endpoint.trouble)
+
+
+def no_answer(address: str, timeout_s: float, trouble: str) -> UserError:
+  """Returns the error for a syncer that was awaited in vain."""
+  got = f'no answer within {timeout_s:g} s; {trouble}'.rstrip('; ')
+  fix = 'check the address, the port and the firewall'
+  return UserError([Problem(f'syncer {address}', got, 'a running syncer', fix)])
 
 
 def refused(reason: str, detail: str) -> UserError:

@@ -111,6 +111,9 @@ class Context:
   on_ready: Callable[[], None] = lambda: None  # After compiling.
   # Called after each step, and while parameters arrive.
   on_step: Callable[[], None] = lambda: None
+  # Called before the first step.
+  on_training: Callable[[Island, feed.Feed], None] = lambda *_: None
+  is_outage: Callable[[], bool] = bool  # See `feed.WorkerFeed`.
   # Whether its data differs from the run's. None: if it has its own source.
   has_own_data: bool | None = None
   may_evaluate: bool = True
@@ -151,7 +154,7 @@ def run_with_restarts(
   An island of several processes is left for its launcher to restart.
 
   Args:
-    context: The first incarnation's context. This function sets `on_step`.
+    context: The first incarnation's context.
     renew: Returns the context of the next one, with a new endpoint.
 
   Returns:
@@ -161,6 +164,7 @@ def run_with_restarts(
 
   def on_step() -> None:
     restarts.works(time.monotonic())
+    context.on_step()
 
   while True:
     restarts.started()
@@ -660,6 +664,7 @@ def _train(context: Context, parts: _Parts, profile: Profile | None) -> None:
     data = context.data.data
     stream = Stream(island.index, position, data.key if data else '')
     context.streams.watch(batches, context.run, context.task, stream)
+    context.on_training(island, batches)
 
   _say_how(island, found)
   state = _first_state(context, parts)
@@ -667,7 +672,16 @@ def _train(context: Context, parts: _Parts, profile: Profile | None) -> None:
   island.wait_for_samples(state.as_extra())
   _release(context, island)
   step = trainer.train_step
-  take_steps(context.run, context.task, step, state, island, after_step, watch)
+  take_steps(
+    context.run,
+    context.task,
+    step,
+    state,
+    island,
+    after_step,
+    watch,
+    is_outage=context.is_outage,
+  )
 
 
 def _enough_batches(
@@ -688,13 +702,15 @@ def take_steps(
   island: Island | Follower,
   after_step: Callable[[TrainState, feed.Feed], None] = lambda *_: None,
   watch: Callable[[feed.Feed, Position], None] = lambda *_: None,
+  *,
+  is_outage: Callable[[], bool] = bool,
 ) -> None:
   """Trains from the position that the syncer has assigned, until the island stops."""
   start = island.start
   floor_s = run.launch.step_floor_ms / 1000 / run.launch.speed
   settings = assembly.layout(run, step.model.param_shapes).settings
   opened, position = Reader(task).open_at_start(start, settings)
-  batches = feed.start(opened, run.data.workers, run.data.stall_s)
+  batches = feed.start(opened, run.data.workers, run.data.stall_s, is_outage)
   watch(batches, position)
   island.data_times = lambda: DataTimes(
     batches.wait_s, batches.work_s, batches.restarts
@@ -741,6 +757,7 @@ def follow(
   link: group.Link,
   shares_core: bool = False,
   workdir: pathlib.Path | None = None,
+  is_outage: Callable[[], bool] = bool,
 ) -> str:
   """Train as process 0 does, to the end of its island.
 
@@ -750,6 +767,7 @@ def follow(
     link: to process 0.
     shares_core: with islands that may be training: its start gives way.
     workdir: the run directory, if this host has it.
+    is_outage: See `feed.WorkerFeed`.
 
   Returns:
     Why the island has ended, as process 0 says.
@@ -777,5 +795,5 @@ def follow(
     )
     follower.given = None
     follower.wait_for_samples(state.as_extra())
-    take_steps(run, task, step, state, follower)
+    take_steps(run, task, step, state, follower, is_outage=is_outage)
   return follower.stop_reason

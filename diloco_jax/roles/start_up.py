@@ -92,10 +92,11 @@ def follow(
   link: group.Link,
   shares_core: bool = False,
   workdir: pathlib.Path | None = None,
+  is_outage: Callable[[], bool] = bool,
 ) -> int:
   """Runs any process of an island but the first, and returns its exit code."""
   process.on_signals(lambda reason: None)  # The first one gets them too.
-  reason = island_role.follow(run, task, link, shares_core, workdir)
+  reason = island_role.follow(run, task, link, shares_core, workdir, is_outage)
   return process_table.EXIT_PEER_LOST if reason in _EXIT_CODES else 0
 
 

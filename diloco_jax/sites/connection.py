@@ -88,8 +88,14 @@ class Watched(Complete):
     self._steps, self._global_step = steps, 0
     self._on_refused = on_refused
     self._lost_at: dict[str, float] = {}  # By peer.
+    self._has_started = False
     self._is_over = False
     self._shown = (-math.inf, 0)  # When progress was shown, and its tokens.
+
+  @property
+  def hears_of_end(self) -> bool:
+    """Whether the protocol has told, or will tell, a joined island of the end."""
+    return self._has_started and (self._is_over or not self.trouble)
 
   def _on_receive(self, item: transport.Incoming) -> transport.Incoming | None:
     if isinstance(item, transport.TokenRefused) and self._on_refused:
@@ -107,6 +113,7 @@ class Watched(Complete):
       message = item.message
       self._global_step = getattr(message, 'global_step', self._global_step)
       self._steps = getattr(message, 'steps', self._steps)
+      self._has_started |= isinstance(message, m.Start)
       self._is_over |= isinstance(message, m.Finished)
     return super()._on_receive(item)
 

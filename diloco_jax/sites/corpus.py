@@ -7,6 +7,7 @@ import json
 import posixpath
 import threading
 import time
+from typing import Self
 
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.data import options
@@ -32,13 +33,17 @@ class Syncer:
 
   Attributes:
     patience_s: The longest outage that a request waits out.
-    is_leaving: Returns whether this process has been asked to stop.
+    is_leaving: Returns whether this process has stopped waiting for the syncer.
   """
 
   access: invitations.Access
   transport: TransportOptions
   patience_s: float
   is_leaving: Callable[[], bool]
+
+  def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
+    """Makes a data worker wait until its island ends it."""
+    return type(self), (self.access, self.transport, self.patience_s, bool)
 
   def _ask(self, request: object) -> bytes:
     access, deadline = self.access, time.monotonic() + self.patience_s

@@ -21,8 +21,9 @@ from diloco_jax.transport import grpc_peer
 from diloco_jax.transport import grpc_settings
 from diloco_jax.transport.grpc_settings import STREAMS
 
-# As many as a run may have, and some that are not known to be gone.
-PEERS_MAX = Limits().islands_max + 2 * Limits().evaluators_max
+# As many as a run may have, and some that are not known to be gone. An island that
+# a user has started keeps two connections.
+PEERS_MAX = 2 * Limits().islands_max + 2 * Limits().evaluators_max
 SESSION_MAX = 64  # characters
 LOOPBACK = ('127.0.0.1', '[::1]', 'localhost')
 PROBE = 'of nobody'  # The token of a server that only checks its port.

@@ -6,6 +6,7 @@ import pathlib
 import signal
 import time
 import tracemalloc
+from unittest import mock
 
 from absl.testing import absltest
 import numpy as np
@@ -114,6 +115,19 @@ class FeedTest(absltest.TestCase):
     self.assertLen(made_by, 4)
     self.assertNotIn(os.getpid(), made_by)
     self.assertGreater(fed.work_s, 0)
+
+  def test_an_outage_is_no_stall_and_can_end_the_wait(self):
+    want = take(batches(Source()), 40)
+    source = Troubled(self.create_tempdir().full_path, {want[30][0]: 'hang'})
+    is_outage = mock.Mock(return_value=True)
+    fed = feed.start(batches(source), 1, stall_s=0.01, is_outage=is_outage)
+    self.addCleanup(fed.close)
+    feeds.warm_up(fed)
+    self.assertEqual(take(fed, 30), want[:30])
+    is_outage.side_effect = [True] * 10 + [InterruptedError]
+    with self.assertRaises(InterruptedError):
+      next(fed)
+    self.assertEqual(fed.restarts, 0)
 
   def test_the_same_workers_turn_to_other_samples(self):
     fed = feed.start(batches(Source()), workers=2, stall_s=60.0)

@@ -153,6 +153,7 @@ def run_syncer(
   from diloco_jax.runs import assembly
   from diloco_jax.runs.corpus import data_check
   from diloco_jax.runs.directory import checkpoints
+  from diloco_jax.sites import run_end
   from diloco_jax.sites.gate import Gate
 
   threads.serve_peers(run.island_count)
@@ -162,6 +163,10 @@ def run_syncer(
       (line,) = participants.named([line], workdir)
     logs.decide(line)
 
+  syncer: Syncer | None = None
+  endpoint = run_end.Announcer(
+    endpoint, lambda: syncer.state if syncer else None, process.is_stopping
+  )
   endpoint = gate = Gate(endpoint, workdir, discovery.clock(workdir))
   planned = assembly.layout(run, assembly.param_shapes(task, run.seed))
   if shard == 0:

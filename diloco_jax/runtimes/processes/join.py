@@ -32,6 +32,8 @@ from diloco_jax.host.fs.hub import pin
 from diloco_jax.host.restoring import restoring
 from diloco_jax.island.multihost import group
 from diloco_jax.protocol.island import state as island_state
+from diloco_jax.protocol.settings import INTERRUPTED
+from diloco_jax.protocol.settings import TERMINATED
 from diloco_jax.roles import client
 from diloco_jax.roles import evaluator as evaluator_role
 from diloco_jax.roles import island as island_role
@@ -50,7 +52,9 @@ from diloco_jax.runs.directory import discovery
 from diloco_jax.runs.directory import invitations
 from diloco_jax.runs.directory import report
 from diloco_jax.runtimes.processes import restarting
+from diloco_jax.runtimes.processes import waiting
 from diloco_jax.sites import connection
+from diloco_jax.sites import contact
 from diloco_jax.sites import corpus
 from diloco_jax.sites import following
 from diloco_jax.sites import local_files
@@ -110,26 +114,44 @@ class _Participant(contextlib.ExitStack):
       expected = '--invite, or --syncer and --token_file'
       got = 'both' if invite else 'nothing'
       raise UserError([Problem('--syncer', got, expected, '')])
-    if invite:
+    if inherited := restarting.supervisor.inherited.access:
+      self.access = invitations.Access(*json.loads(inherited))
+    elif invite:
       self.access = invitations.read(invite, address, index)
     else:
       token = discovery.read_token(token_file)
       run_id = checkpoints.run_id(token)
       self.access = invitations.Access(address, token, run_id, index)
+    restarting.supervisor.on_access(json.dumps(self.access))
     self.leave: list[str] = []  # Reasons to leave the run.
+    self.reads_from_syncer = False
     self.follows = False  # Whether it restarts when the run's settings change.
-    self.wait_s = math.inf  # For a syncer that does not answer.
+    self.waiting: waiting.Waiting | None = None  # An evaluator has none.
     self._given = given
     # A syncer of several shards has several addresses, and the first serves files.
     self._first = self.access.address.partition(',')[0]
     self._refusal = ''
     self._connection = self.enter_context(contextlib.ExitStack())
 
-  def _open(self, address: str) -> contextlib.closing[Endpoint]:
+  def _open(self, address: str) -> Endpoint:
     options, access = _transport_options(self._given), self.access
-    return contextlib.closing(
-      client.open_endpoint(address, access.credential, options, access.trust)
+    return client.open_endpoint(
+      address, access.credential, options, access.trust
     )
+
+  def _for_requests(self) -> contextlib.closing[Endpoint]:
+    return contextlib.closing(self._asking(self._open(self._first)))
+
+  def follow_syncer(self, wait_s: float) -> waiting.Waiting:
+    """Makes every later wait for the syncer follow the rule of `contact`."""
+    endpoint = self._open(self._first)
+    self.waiting = waiting.Waiting(endpoint, self.access, wait_s)
+    return self.enter_context(self.waiting)
+
+  def _asking(self, endpoint: Endpoint) -> Endpoint:
+    if self.waiting is None:
+      return endpoint
+    return contact.Interruptible(endpoint, self.waiting.is_in_vain)
 
   def connect(
     self, change: Callable[[RunConfig], RunConfig]
@@ -137,15 +159,15 @@ class _Participant(contextlib.ExitStack):
     """Waits for the syncer; returns its configuration, with the own settings."""
     self._connection.close()  # The previous incarnation's.
     address = self.access.address
-    endpoint = self._connection.enter_context(self._open(address))
+    endpoint = self._open(address)
+    self._connection.callback(endpoint.close)
     given = [x for x in self._given if x[0] not in local_files.SETTINGS]
     code = {k: x for k, x in given if k in extensions.PARAMETERS}
     as_json = tuple(
       (k, overrides.as_json(x)) for k, x in given if k not in code
     )
-    wait_s = min(self.wait_s, restarting.supervisor.wait_s)
     run = client.ask_config(
-      endpoint, address=address, given=as_json, timeout_s=wait_s
+      self._asking(endpoint), address=address, given=as_json, timeout_s=math.inf
     )
     user_code.trust_given(run, code)
     if self.follows:
@@ -155,12 +177,12 @@ class _Participant(contextlib.ExitStack):
 
   def watched(
     self, endpoint: Endpoint, run: RunConfig, keeps_model: bool = False
-  ) -> Endpoint:
+  ) -> connection.Watched:
     """Returns an endpoint that reports outages, and leaves after a revocation."""
 
     def on_refused() -> None:
       self._refusal = endpoint.trouble
-      self.leave.append('revoked')
+      self.leave.append(contact.REVOKED)
 
     told = on_refused if self.access.name else None
     return connection.Watched(
@@ -177,7 +199,7 @@ class _Participant(contextlib.ExitStack):
   def fetch_files(
     self, run: RunConfig, workdir: pathlib.Path | None = None
   ) -> pathlib.Path:
-    with self._open(self._first) as endpoint:
+    with self._for_requests() as endpoint:
       ask = functools.partial(client.ask_file, endpoint, self._first)
       return self.enter_context(
         local_files.supplied(run, dict(self._given), ask, workdir)
@@ -191,17 +213,20 @@ class _Participant(contextlib.ExitStack):
         syncer = corpus.Syncer(
           access,
           _transport_options(self._given),
-          run.sync.limits.alone_s,
-          process.is_stopping,
+          math.inf if self.waiting else run.sync.limits.alone_s,
+          self.waiting.gives_up_reading
+          if self.waiting
+          else process.is_stopping,
         )
         if sources := syncer.sources():
+          self.reads_from_syncer = True
           self.enter_context(supplied.standing_in(sources))
           logs.remark('data', "reading the run's tokens from the syncer")
 
   def fetch_model_state(self) -> pathlib.Path:
     """Returns a folder with the syncer's newest model state, if it has one."""
     folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
-    with self._open(self._first) as endpoint:
+    with self._for_requests() as endpoint:
       ask = functools.partial(client.ask_file, endpoint, self._first)
       supplies.fetch_model_state(ask, folder)
     return folder
@@ -219,7 +244,7 @@ class _Participant(contextlib.ExitStack):
     return dataclasses.replace(run, checkpoint=checkpoint)
 
   def run_fingerprint(self, mine: Fingerprint) -> Fingerprint | None:
-    with self._open(self._first) as endpoint:
+    with self._for_requests() as endpoint:
       return client.ask_fingerprint(endpoint, self._first, mine)
 
 
@@ -261,7 +286,8 @@ def join(
     task: what is trained; None: what the run's configuration names.
     rank: of this process among the `mesh.processes` of the island.
     coordinator: HOST:PORT of the first of them; '': the platform knows.
-    wait_s: How long it waits for a syncer before it raises a UserError.
+    wait_s: The longest time without contact with the syncer. The island then
+      saves, and raises a UserError.
 
   Raises:
     UserError: the address, the token, a setting or the layout does not fit.
@@ -272,11 +298,17 @@ def join(
     raise UserError([Problem('--index', 'nothing', expected, '')])
   platforms.warn_of_missing_extras()
   me = _Participant(address, token_file, invite, given, index)
-  me.follows, me.wait_s = True, wait_s
+  me.follows = True
   with process.ending_at_once(), me:
+    rule = me.follow_syncer(wait_s)
     try:
-      code = _Incarnations(me, workdir, task).train(rank, coordinator)
+      code = _Incarnations(me, rule, workdir, task).train(rank, coordinator)
     except _Left:
+      return 0
+    except InterruptedError:
+      if not (rule.reason() or process.is_stopping()):
+        raise
+      rule.conclude()
       return 0
     me.raise_if_refused()
     return code
@@ -297,24 +329,27 @@ class _Incarnations:
   def __init__(
     self,
     me: _Participant,
+    rule: waiting.Waiting,
     workdir: locations.Location | None,
     task: Task | None,
   ) -> None:
     """Waits for the syncer, and fetches its files. Raises UserError."""
     self._me, self._workdir, self._given_task = me, workdir, task
+    self._rule = rule
     self._index = me.access.island
     # A bucket's staging folder is not kept, so it gets no model.
     is_local = workdir is not None and not locations.url_of(workdir)
     self._kept_in = pathlib.Path(str(workdir)) if is_local else None
     self._endpoint, self._run = self._connect()
     process.choose_log(self._run, 'island', self._index)
-    restarting.supervisor.on_config(self._run)
+    rule.on_config(self._run)
     self._first_branch = self._run.branch.identity
     self._files = me.fetch_files(self._run, self._kept_in)
     self._has_own_data: bool | None = None
 
   def _connect(self) -> tuple[Endpoint, RunConfig]:
     own = functools.partial(overrides.of_island, index=self._index)
+    self._rule.endpoint = None
     endpoint, run = self._me.connect(own)
     user_code.check_trusted(_needed_code(run, self._given_task))
     return endpoint, run
@@ -324,16 +359,25 @@ class _Incarnations:
     me, run, task = self._me, self._run, self._given_task
     seat = multihost.Seat(rank, run.mesh.processes, coordinator)
     peers = multihost.gather(seat, me.access.credential)
-    self._has_own_data = _prepare_data(run, task, me)
+    with self._rule.abandonable():
+      self._has_own_data = _prepare_data(run, task, me)
     if isinstance(peers, group.Link):
       self._endpoint.close()  # Only the first process talks to the syncer.
-      return start_up.follow(run, _task(run, task), peers)
+      return start_up.follow(
+        run, _task(run, task), peers, is_outage=self._is_outage
+      )
     with (
       writing.staged(self._workdir, island_name(self._index)) as root,
       monitoring.watching_disk(root),
     ):
       _warn_of_ignored_settings(run, task, self._index)
       return self._lead(root, peers)
+
+  def _is_outage(self) -> bool:
+    return self._me.reads_from_syncer and self._rule.is_outage()
+
+  def _should_leave(self) -> str:
+    return self._me.leave[0] if self._me.leave else self._rule.reason()
 
   def _lead(self, root: pathlib.Path | None, peers: group.Peers) -> int:
     """Runs the first process of the island, and returns its exit code."""
@@ -343,7 +387,7 @@ class _Incarnations:
       island_state.FORGOTTEN: 'the syncer was restored from before this island '
       'joined; rejoining'
     }
-    if self._me.access.name:  # An invited island waits for a lost syncer.
+    if self._me.access.name or self._rule.wait_s < math.inf:
       again['alone'] = 'training pauses until the syncer is back'
     outcome = island_role.run_with_restarts(context, renew)
     while (
@@ -358,8 +402,16 @@ class _Incarnations:
         'another process has joined with the same invitation or index, and'
         ' replaces this one; each machine needs its own',
       )
-    logs.tell('ended', f'{outcome.reason} after {outcome.steps} steps')
-    return start_up.exit_code(outcome.reason, has_launcher=False)
+    reason = outcome.reason
+    if reason in again:
+      reason = self._should_leave() or reason
+    logs.tell('ended', f'{reason} after {outcome.steps} steps')
+    if reason in (contact.EXPIRED, contact.REVOKED):
+      self._rule.raise_if_failed()
+    code = start_up.exit_code(reason, has_launcher=False)
+    if not code and reason not in (TERMINATED, INTERRUPTED):
+      restarting.supervisor.on_dismissed()
+    return code
 
   def _renew(
     self, root: pathlib.Path | None, peers: group.Peers
@@ -371,7 +423,9 @@ class _Incarnations:
     if self._run.branch.identity != before.branch.identity:
       self._files = self._me.fetch_files(self._run, self._kept_in)
     if self._run.data != before.data:
-      self._has_own_data = _prepare_data(self._run, self._given_task, self._me)
+      with self._rule.abandonable():
+        task = self._given_task
+        self._has_own_data = _prepare_data(self._run, task, self._me)
     return self._context(root, peers)
 
   def _context(
@@ -380,7 +434,8 @@ class _Incarnations:
     """Returns the context of an incarnation that writes below the folder `root`."""
     me, run = self._me, self._run
     process.on_signals(me.leave.append)
-    task = _task(run, self._given_task)
+    with self._rule.abandonable():
+      task = _task(run, self._given_task)
     identity = checkpoints.identity(run, me.access.run_id)
     has_followed = run.branch.identity != self._first_branch
     # Each branch that the island follows gets a folder of its own.
@@ -389,19 +444,24 @@ class _Incarnations:
     )
     keeps_model = False
     if folder and self._can_keep_model():
-      keeps_model = local_files.record(
-        me.with_own_base(run), task, folder, self._files, identity
-      )
+      with self._rule.abandonable():  # It may download a base model.
+        keeps_model = local_files.record(
+          me.with_own_base(run), task, folder, self._files, identity
+        )
+    self._rule.endpoint = me.watched(self._endpoint, run, keeps_model)
     return island_role.Context(
       run=run,
       task=task,
       index=self._index,
       workdir=folder,
-      endpoint=me.watched(self._endpoint, run, keeps_model),
+      endpoint=self._rule.endpoint,
       clock=RealClock(),
       run_id=me.access.run_id,
-      should_leave=lambda: me.leave[0] if me.leave else '',
-      on_step=restarting.supervisor.on_step,
+      should_leave=self._should_leave,
+      compiling=self._rule.abandonable(),
+      on_step=self._rule.on_step,
+      on_training=self._rule.watchdog.watch,
+      is_outage=self._is_outage,
       peers=peers,
       has_own_data=self._has_own_data,
       is_invited=bool(me.access.name),

@@ -1,0 +1,73 @@
+"""Decides how long an island that a user has started may go without progress.
+
+Only a training step has a known duration, so only a step is held to `freeze_s`. The
+first steps, a batch and an evaluation get `start_timeout_s`. Compiling, waiting for
+the syncer or for other islands, and the last save may take any time.
+"""
+
+import time
+import weakref
+
+from diloco_jax.config.schema import RestartOptions
+from diloco_jax.data.feed import Feed
+from diloco_jax.island.hook import Island
+from diloco_jax.island.inflight import ahead_max
+from diloco_jax.protocol import messages as m
+from diloco_jax.protocol.settings import LEASE_STEPS
+
+
+class Watchdog:
+  """Follows the training thread from another thread."""
+
+  def __init__(self) -> None:
+    # Strong references would keep an ended incarnation on the devices.
+    self._watched: tuple[weakref.ref[Island], weakref.ref[Feed]] | None = None
+    self._progress_at = time.monotonic()
+    self._step_began_at = self._progress_at
+    self._longest_step_s = 0.0
+
+  def watch(self, island: Island, batches: Feed) -> None:
+    """Is called when an incarnation begins to train."""
+    self.on_progress()
+    self._longest_step_s = 0.0
+    self._watched = weakref.ref(island), weakref.ref(batches)
+
+  def on_progress(self) -> None:
+    self._progress_at = self._step_began_at = time.monotonic()
+
+  def _training(self) -> tuple[Island, Feed] | None:
+    """Returns the island and its batches, unless it is starting or leaving."""
+    if self._watched is None:
+      return None
+    island, batches = self._watched[0](), self._watched[1]()
+    if island is None or batches is None or island.should_stop:
+      return None
+    return island, batches
+
+  @property
+  def may_need_tokens(self) -> bool:
+    """Whether the island is reading a batch or evaluating."""
+    if (training := self._training()) is None:
+      return False
+    island, batches = training
+    return batches.is_waiting or island.state == m.EVALUATING
+
+  def time_left_s(self, options: RestartOptions, *, is_outage: bool) -> float:
+    """Returns the seconds after which the island counts as stalled."""
+    training = self._training()
+    if (
+      training is None
+      or training[0].state in (m.WAITING, m.IDLE)
+      or (is_outage and self.may_need_tokens)
+    ):
+      self.on_progress()
+      return options.start_timeout_s
+    island, batches = training
+    now = time.monotonic()
+    self._longest_step_s = max(self._longest_step_s, island.step_time_s)
+    is_stepping = island.state == m.TRAINING and not batches.is_waiting
+    steps_s = (LEASE_STEPS + ahead_max()) * self._longest_step_s
+    if is_stepping and steps_s:
+      return self._step_began_at + max(options.freeze_s, steps_s) - now
+    self._step_began_at = now
+    return self._progress_at + max(options.start_timeout_s, steps_s) - now

@@ -1,0 +1,43 @@
+"""Which pauses of an island count as a stall."""
+
+from unittest import mock
+
+import pytest
+
+from diloco_jax.config.schema import RestartOptions
+from diloco_jax.protocol import messages as m
+from diloco_jax.runtimes.processes import stalls
+
+OPTIONS = RestartOptions(freeze_s=20.0, start_timeout_s=600.0)
+
+
+@pytest.mark.parametrize(
+  ('state', 'step_s', 'reads', 'is_outage', 'expected_s'),
+  [
+    (m.TRAINING, 1.0, False, False, 21),
+    (m.TRAINING, 1.0, False, True, 21),
+    (m.TRAINING, 30.0, False, False, 91),
+    (m.COMPILING, 0.0, False, False, 601),
+    (m.EVALUATING, 1.0, False, False, 601),
+    (m.TRAINING, 1.0, True, False, 601),
+    (m.TRAINING, 1.0, True, True, None),
+    (m.EVALUATING, 1.0, False, True, None),
+    (m.WAITING, 1.0, False, False, None),
+    (m.IDLE, 1.0, False, False, None),
+  ],
+)
+def test_when_a_pause_is_a_stall(
+  monkeypatch, state, step_s, reads, is_outage, expected_s
+):
+  clock = mock.Mock(return_value=0)
+  monkeypatch.setattr(stalls, 'time', mock.Mock(monotonic=clock))
+  island = mock.Mock(state=state, step_time_s=step_s, should_stop=False)
+  batches = mock.Mock(is_waiting=reads)
+  watchdog = stalls.Watchdog()
+  watchdog.watch(island, batches)
+
+  def is_stalled_at(now):
+    clock.return_value = now
+    return watchdog.time_left_s(OPTIONS, is_outage=is_outage) < 0
+
+  assert next(filter(is_stalled_at, range(2000)), None) == expected_s
