@@ -64,7 +64,8 @@ setuptools.setup(
   license='Apache-2.0',
   packages=setuptools.find_packages(include=['diloco_jax', 'diloco_jax.*']),
   package_data={
-    '': ['**/*.css', '**/*.html', '**/*.js', '**/*.yml', 'py.typed']
+    '': ['**/*.css', '**/*.html', '**/*.js', '**/*.yml', 'py.typed'],
+    'diloco_jax.launch': ['constraints.txt'],
   },
   entry_points={'console_scripts': ['diloco-jax = diloco_jax.main:run']},
   cmdclass={'build_py': BuildPy},

@@ -271,7 +271,7 @@ def test_from_text_to_a_model_with_a_crash(tmp_path, monkeypatch):
     other = invite.replace('first', 'second').strip() + ' --skypilot=job.yaml'
     run('bash', '-ec', other, cwd=home)
     job = yaml.safe_load((home / 'job.yaml').read_text())
-    (wheel,) = job['file_mounts'].values()
+    wheel, _ = job['file_mounts'].values()
     venv.create(second / 'env', symlinks=True)
     pip = (sys.executable, '-m', 'pip', f'--python={second}/env/bin/python')
     run(

@@ -4,7 +4,9 @@ import contextlib
 import dataclasses
 import json
 import os
+import pathlib
 import pickle
+import re
 import shutil
 import subprocess
 import sys
@@ -356,7 +358,50 @@ def test_a_skypilot_job_has_no_secret(run, tmp_path, capsys):
   job, signature = yaml.safe_load(text), syncer.access.credential[-64:]
   assert signature not in text + capsys.readouterr().out
   assert job['secrets'] == {skypilot.SECRET: None}
-  assert [x[-4:] for x in job['file_mounts'].values()] == ['.whl']
+  assert [x[-4:] for x in job['file_mounts'].values()] == ['.whl', '.txt']
+
+
+def test_a_skypilot_job_installs_the_pins_and_recovers(run, tmp_path):
+  with serving(run, tmp_path / 'run'):
+    invited(run, 'a', '--share_data', '--skypilot=job.yaml')
+  job = yaml.safe_load((tmp_path / 'job.yaml').read_text())
+  (name,) = re.findall(r'--constraint=(\S+)', job['setup'])
+  mounted = pathlib.Path(job['file_mounts'][f'~/{name}'])
+  pins = pathlib.Path(__file__).parents[2] / 'constraints.txt'
+  assert mounted.read_text() == pins.read_text()
+  assert job['resources']['job_recovery'] == {
+    'max_restarts_on_errors': 5,
+    'recover_on_exit_codes': [143],
+  }
+
+
+@pytest.mark.parametrize(
+  ('settings', 'cause'),
+  [
+    ({'init_from': 'base', 'checkpoint.frozen_digest': 'x'}, 'frozen weights'),
+    ({'data.eval_path': 'held_out.txt'}, 'data a new machine lacks'),
+    ({'launch.transport.mutual_tls': True}, 'mutual TLS'),
+    ({'mesh.processes': 2}, 'several hosts'),
+    ({'init_from': 'base'}, ''),  # The syncer sends weights that are trained.
+    ({'init_from': 'hf:a/b', 'checkpoint.frozen_digest': 'x'}, ''),
+    ({'init_from': 's3://a/b', 'checkpoint.frozen_digest': 'x'}, ''),
+    ({'checkpoint.frozen_digest': 'x'}, ''),  # They come from the seed.
+  ],
+)
+def test_a_job_needs_nothing_that_a_bare_machine_lacks(
+  tmp_path, settings, cause
+):
+  def changed(options, path, value):
+    name, _, rest = path.partition('.')
+    value = changed(getattr(options, name), rest, value) if rest else value
+    return dataclasses.replace(options, **{name: value})
+
+  run = config_lib.resolve(config_lib.default_config())
+  for path, value in ({'data.path': 'gs://a/tokens'} | settings).items():
+    run = changed(run, path, value)
+  refusal = pytest.raises(UserError, match=cause or None)
+  with refusal if cause else contextlib.nullcontext():
+    skypilot.check(run, tmp_path / 'job.yaml', shares_data=False)
 
 
 LOAD_JOB = """
@@ -365,6 +410,7 @@ task = sky.Task.from_yaml_config(
   yaml.safe_load(open('job.yaml')), secrets_overrides=[(sys.argv[1], 'secret')]
 )
 assert all(x.use_spot for x in task.resources)
+assert all(x.job_recovery['recover_on_exit_codes'] == [143] for x in task.resources)
 """
 
 
