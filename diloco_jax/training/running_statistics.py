@@ -274,7 +274,7 @@ class _Reader:
   """
 
   def __init__(self, update: Update, state: PyTree, read: Read) -> None:
-    self._open = lambda: itertools.dropwhile(
+    self._open: Read = lambda: itertools.dropwhile(
       lambda batch: _spoils(state, update(state, batch)), read()
     )
     unread = self._open()
