@@ -1,6 +1,9 @@
 """Digests the model from which a run starts.
 
 A model on the Hub has no digest, because the run's settings hold its pinned commit.
+
+A run may store one model as an export and in several checkpoints, whose files differ.
+The digest of a checkpoint therefore begins with its name and a colon.
 """
 
 import functools
@@ -70,4 +73,13 @@ def digest(source: str) -> str:
   if not pretrained.is_run(run.root):
     return _of_files(pathlib.Path(source).expanduser())
   folder = _folder_in_run(run, step)
-  return '' if folder is None else _of_files(folder)
+  if folder is None or not (found := _of_files(folder)):
+    return ''
+  is_checkpoint = folder.is_relative_to(run.checkpoints)
+  return f'{folder.name}:{found}' if is_checkpoint else found
+
+
+def are_comparable(one: str, other: str) -> bool:
+  """Returns whether two digests could only differ because the model does."""
+  is_same_copy = one.rpartition(':')[0] == other.rpartition(':')[0]
+  return bool(one and other) and is_same_copy

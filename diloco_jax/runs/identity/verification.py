@@ -18,6 +18,7 @@ from diloco_jax.host import extensions
 from diloco_jax.host.fs import hub
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import record
+from diloco_jax.runs.identity import starting_model
 from diloco_jax.runs.identity import streams
 from diloco_jax.runs.identity import traces
 from diloco_jax.runs.identity import work as work_lib
@@ -223,7 +224,7 @@ class _Comparison:
         continue
       then = recorded.get(part, '')
       with self._unless_lacking(part):
-        if not then or not (now := digest()):
+        if not then or not starting_model.are_comparable(then, now := digest()):
           self.verdict.unknown.append(_WITHOUT_DIGEST[part])
         elif now != then:
           self.verdict.changed.append(part)

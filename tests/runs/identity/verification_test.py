@@ -712,6 +712,23 @@ def test_a_base_without_an_export_is_compared_by_its_checkpoint(tmp_path):
   assert all(digests) and digests[0] != digests[1]
 
 
+@pytest.mark.integration
+def test_an_extended_parent_is_not_taken_for_another_model(tmp_path):
+  def call(name, steps, **settings):
+    settings |= SMALL | {'steps': steps, 'checkpoint.keep': 9}
+    config = regression.config_of(settings)
+    diloco_jax.run(Labelled(), config, 'threads', tmp_path / name)
+
+  branch = {'branch_from': f'{tmp_path}/parent@8'}
+  call('parent', 8)
+  call('branch', 12, **branch)
+  call('parent', 16)  # Only checkpoints still hold the model of step 8.
+  with pytest.raises(UserError, match='cannot be verified'):
+    call('branch', 12, **branch)
+  call('branch', 12, **branch, **{'checkpoint.keep_unverified': True})
+  call('branch', 12, **branch)
+
+
 def started_from(source, adapter=''):
   """Returns the work of the built-in task and data with this start."""
   run = diloco_jax.config.resolve(tiny.get_config())
