@@ -42,14 +42,15 @@ class TaskObject(NamedTuple):
   """A task that replaces the one that the config names.
 
   Attributes:
-    name: That of its class.
+    optimizer_classes: The names of the classes that have its `inner_optimizer`.
+      There is none if it has no such method.
     is_text: Whether it derives from a built-in text task.
-    has_optimizer: Whether it has the method `inner_optimizer`.
+    is_factory: Whether only its class is known, which has yet to be called.
   """
 
-  name: str
+  optimizer_classes: frozenset[str]
   is_text: bool
-  has_optimizer: bool
+  is_factory: bool
 
 
 task_object = contextvars.ContextVar[TaskObject | None](
@@ -87,13 +88,14 @@ def _tasks_share_optimizer(
   run_dir = RunDir(folder)
   had_optimizer = run_dir.own_optimizer.exists()
   task = task_object.get()
-  if task is None:
+  if had_optimizer and task is not None and run_dir.own_task.exists():
+    name = run_dir.own_task.read_text('utf-8', 'replace')
+    return name in task.optimizer_classes
+  if task is None or task.is_factory:
     # Only the same factory, or a branch, is known to have the same task.
     is_known = is_path(flat['task']) or bool(flat['branch_from'])
     return not had_optimizer or (is_known and flat['task'] == stored['task'])
-  if had_optimizer and task.has_optimizer and run_dir.own_task.exists():
-    return run_dir.own_task.read_text('utf-8', 'replace') == task.name
-  return had_optimizer == task.has_optimizer
+  return had_optimizer == bool(task.optimizer_classes)
 
 
 def _is_transformer(flat: Flat) -> bool:

@@ -243,6 +243,18 @@ class WithLion(regression.Task):
     return optax.lion(options.lr)
 
 
+class FirstPhase(WithSgd):
+  pass
+
+
+class SecondPhase(WithSgd):
+  pass
+
+
+class Overriding(WithSgd):
+  inner_optimizer = WithLion.inner_optimizer
+
+
 @pytest.mark.parametrize('start', ['init_from', 'branch_from'])
 @pytest.mark.parametrize(
   ('before', 'after', 'expected'),
@@ -251,6 +263,11 @@ class WithLion(regression.Task):
     (regression.Task, WithSgd, 0.006),
     (WithSgd, WithLion, 0.006),
     (WithSgd, WithSgd, 0.5),
+    (WithSgd, SecondPhase, 0.5),
+    (FirstPhase, SecondPhase, 0.5),
+    (FirstPhase, WithSgd, 0.5),
+    (WithSgd, Overriding, 0.006),
+    (Overriding, WithSgd, 0.006),
     (regression.Task, regression.Task, 0.5),
   ],
 )
@@ -262,6 +279,21 @@ def test_no_start_takes_the_rate_of_another_optimizer(
   config[start] = store(run, tmp_path, 'interrupted')
   task_object.record(run, before(), tmp_path)
   with user_objects.with_rates_for(after()):
+    assert rate(config_lib.resolve(config)) == expected
+
+
+@pytest.mark.parametrize(
+  ('factory', 'expected'), [(WithSgd, 0.5), (WithLion, 0.006)]
+)
+def test_a_class_as_a_factory_takes_the_rate_of_its_instance(
+  tmp_path, factory, expected
+):
+  run = resolved({'inner.lr': 0.5})
+  config = config_lib.default_config()
+  config.branch_from = store(run, tmp_path)
+  task_object.record(run, WithSgd(), tmp_path)
+  user_objects.name_factory(config, factory)
+  with user_objects.with_rates_for(factory):
     assert rate(config_lib.resolve(config)) == expected
 
 

@@ -108,16 +108,31 @@ def resolve(
   return made, run
 
 
+def _optimizer_classes(task: object) -> frozenset[str]:
+  """Returns the names of the classes that share a task's `inner_optimizer`."""
+  if not hasattr(task, 'inner_optimizer'):
+    return frozenset()
+  cls = task if isinstance(task, type) else type(task)
+  method = inspect.getattr_static(task, 'inner_optimizer', None)
+  names = {cls.__name__}
+  related = [x for x in cls.__mro__ if 'inner_optimizer' in vars(x)][:1]
+  while related:
+    other = related.pop()
+    if inspect.getattr_static(other, 'inner_optimizer') is method:
+      names.add(other.__name__)
+      related += type.__subclasses__(other)
+  return frozenset(names)
+
+
 @contextlib.contextmanager
 def with_rates_for(task: Task | TaskFactory | None) -> Iterator[None]:
   """Lets the default learning rates suit a task, which a config may not name."""
   described = None
-  if task is not None and not is_factory(task):
-    described = rates.TaskObject(
-      name=type(task).__name__,
-      is_text=built_in.is_text(task),
-      has_optimizer=hasattr(task, 'inner_optimizer'),
-    )
+  if task is not None:
+    classes, is_made = _optimizer_classes(task), is_factory(task)
+    if classes or not is_made:
+      is_text = not is_made and built_in.is_text(task)
+      described = rates.TaskObject(classes, is_text, is_made)
   token = rates.task_object.set(described)
   try:
     yield
