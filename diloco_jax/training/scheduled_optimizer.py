@@ -31,6 +31,7 @@ from diloco_jax.pytrees import PyTree
 from diloco_jax.telemetry import logs
 from diloco_jax.training import optimizer_state
 from diloco_jax.training import sharding
+from diloco_jax.training import traces
 from diloco_jax.training.inner_optimizer import Branched
 from diloco_jax.training.inner_optimizer import InnerOptions
 from diloco_jax.training.inner_optimizer import inner_optimizer
@@ -73,15 +74,29 @@ class Length(NamedTuple):
   follows_tokens: bool = False
 
 
-def _watched(options: InnerOptions, reads: set[str]) -> InnerOptions:
-  """Returns a copy of the options that adds each attribute that is read to `reads`."""
+def _uses_total_steps(
+  make: Callable[[InnerOptions], optax.GradientTransformation],
+  options: InnerOptions,
+  params: PyTree,
+  islands: int,
+) -> bool:
+  """Returns whether `options.total_steps` changes what a user's optimizer computes."""
 
-  class Watched(InnerOptions):
-    def __getattribute__(self, name: str) -> object:
-      reads.add(name)
-      return super().__getattribute__(name)
+  def digest(total_steps: int) -> str:
+    tx = make(dataclasses.replace(options, total_steps=total_steps))
 
-  return Watched(**dataclasses.asdict(options))
+    def step(params: PyTree, known: dict[str, PyTree]) -> PyTree:
+      update = island_axis.alone(tx.update)
+      return update(params, tx.init(params), params, islands=islands, **known)
+
+    return traces.digest(step, params, keywords.of_a_step())
+
+  length = options.total_steps
+  try:
+    # One with random constants differs from itself.
+    return digest(2 * length) != digest(length) == digest(length)
+  except Exception:  # The user's code may accept no other length.
+    return False
 
 
 def _placed_like(value: jax.Array, old: jax.Array) -> jax.Array:
@@ -144,14 +159,21 @@ class ScheduledOptimizer:
     own = own if of_method is None else lambda _: of_method
     self._has_schedule = own is None
     self.is_built_in = own is None and ':' not in options.optimizer
-    self._read_options: set[str] = set()  # By a user's optimizer.
-    if length.follows_tokens and not self.is_built_in:
-      options = _watched(options, self._read_options)
-    self._tx = self._plain_tx = keywords.accepting(
-      unwrapped(own(options))
-      if own is not None
-      else inner_optimizer(options, tensors)
+
+    def make(given: InnerOptions) -> optax.GradientTransformationExtraArgs:
+      return keywords.accepting(
+        inner_optimizer(given, tensors)
+        if own is None
+        else unwrapped(own(given))
+      )
+
+    # Any other schedule of a user has a length of its own.
+    self._is_compressed = (
+      length.follows_tokens
+      and not (self.is_built_in or length.may_change)
+      and _uses_total_steps(make, options, model.masters, islands)
     )
+    self._tx = self._plain_tx = make(options)
     self._adapt_optimizer()
     self.shapes = jax.eval_shape(self._tx.init, model.masters)
     self.shardings = sharding.like_params(
@@ -327,8 +349,8 @@ class ScheduledOptimizer:
       return -1, min(1.0, state.step / total)
     # A user's schedule was built for `total_steps`, so it is stretched instead.
     step = state.progress.position(total if self._run.may_change else 0)
-    if 'total_steps' in self._read_options and not self._run.may_change:
-      step = self._position(state)  # Any other one has a length of its own.
+    if self._is_compressed:
+      step = self._position(state)
     return step, state.progress.fraction
 
   def _length(self, progress: m.Progress | None) -> int:

@@ -1,5 +1,7 @@
 """A run's schedule ends with its token budget, however its islands merge."""
 
+import logging
+
 import numpy as np
 import optax
 import pytest
@@ -85,6 +87,7 @@ def test_a_method_ends_with_the_model_of_a_run_with_as_many_steps(method):
 @pytest.mark.parametrize('own_length', [None, STEPS])
 def test_a_users_schedule_ends_with_the_budget(own_length):
   def optimizer(options):
+    logging.debug(repr(options))  # It reads `total_steps`, to no effect.
     length = own_length or options.total_steps
     schedule = optax.linear_schedule(0.01, 0.0, length)
     return optax.inject_hyperparams(optax.sgd)(schedule)

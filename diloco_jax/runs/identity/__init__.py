@@ -1,6 +1,6 @@
 """Records what a run has computed, so that it is returned only for the same work.
 
-* `traces` digests a traced function, and `programs` the user's parts with it.
+* `programs` digests the user's parts with `training.traces`.
 * `work` names the parts that decide a run's result, besides its settings.
 * `starting_model` digests the model from which a run starts.
 * `streams` digests the batches that islands read.

@@ -14,11 +14,11 @@ from diloco_jax.algorithm.island_rules import Merged
 from diloco_jax.config.schema import RunConfig
 from diloco_jax.pytrees import PyTree
 from diloco_jax.runs import assembly
-from diloco_jax.runs.identity import traces
 from diloco_jax.runs.method import methods
 from diloco_jax.tasks.base import Task
 from diloco_jax.training import frozen
 from diloco_jax.training import sharding
+from diloco_jax.training import traces
 from diloco_jax.training import validation
 from diloco_jax.training.sharding import MeshOptions
 

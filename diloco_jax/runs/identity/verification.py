@@ -20,10 +20,10 @@ from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import record
 from diloco_jax.runs.identity import starting_model
 from diloco_jax.runs.identity import streams
-from diloco_jax.runs.identity import traces
 from diloco_jax.runs.identity import work as work_lib
 from diloco_jax.runs.identity.record import Stream
 from diloco_jax.runs.identity.work import Work
+from diloco_jax.training import traces
 
 _NO_RECORD = 'an earlier release or a separate syncer has trained it'
 DATA_VERSION, CODE_VERSION = 'data_version', 'checkpoint.code_version'

@@ -30,10 +30,10 @@ from diloco_jax.runs.corpus.island_data import IslandData
 from diloco_jax.runs.corpus.reader import Reader
 from diloco_jax.runs.identity import programs
 from diloco_jax.runs.identity import starting_model
-from diloco_jax.runs.identity import traces
 from diloco_jax.tasks import built_in
 from diloco_jax.tasks.base import Task
 from diloco_jax.tasks.parameters_only import ParametersOnly
+from diloco_jax.training import traces
 from diloco_jax.training import validation
 
 if TYPE_CHECKING:

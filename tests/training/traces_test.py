@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diloco_jax.runs.identity import traces
+from diloco_jax.training import traces
 
 
 def digitize(k):
