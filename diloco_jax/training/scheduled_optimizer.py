@@ -353,6 +353,14 @@ class ScheduledOptimizer:
       step = self._position(state)
     return step, state.progress.fraction
 
+  def index(self, state: TrainState) -> int:
+    """Returns the argument `index` of a user's optimizer."""
+    if state.progress is None:
+      return state.step
+    if self._run.follows_tokens:  # A compressed schedule skips steps.
+      return state.progress.position()
+    return self.progress(state)[0]
+
   def _length(self, progress: m.Progress | None) -> int:
     """Returns the run's steps. With `data.epochs`, only the syncer knows them."""
     if self._run.may_change and progress and progress.fraction:

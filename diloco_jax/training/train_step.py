@@ -106,7 +106,8 @@ class TrainStep:
       self._check(batch, state.step)
     else:
       batch = self.place(batch, state.step)
-    global_step, fraction = self.optimizer.progress(state)
+    position, fraction = self.optimizer.progress(state)
+    index = self.optimizer.index(state)
     schedule = np.array([self.optimizer.rate(state), fraction], np.float32)
     step = functools.partial(
       self._step,
@@ -115,7 +116,7 @@ class TrainStep:
       batch,
       self._counts.of(batch),
       state.key,
-      np.array([state.island, state.step, global_step], np.int32),
+      np.array([state.island, state.step, index, position], np.int32),
       np.concatenate([schedule, self._update.scalars]),
       state.gradient_history,
     )
@@ -195,7 +196,7 @@ class TrainStep:
       batch,
       counts,
       self.blank.key,
-      np.zeros(3, np.int32),
+      np.zeros(4, np.int32),
       np.zeros(2 + len(self._update.scalars), np.float32),
       self.blank.gradient_history,
     )
@@ -249,10 +250,10 @@ class TrainStep:
     history: gradient_limit.History | None,
   ) -> PyTree:
     params, _, state = carry
-    # The global step is negative if the schedules follow the island's own steps.
-    (island, index, global_step), (rate, fraction) = place, schedule[:2]
+    # The position is negative if the schedules follow the island's own steps.
+    (island, step, index, position), (rate, fraction) = place, schedule[:2]
     use = jax.random.fold_in(jax.random.wrap_key_data(key), island)
-    use = jax.random.fold_in(use, index)
+    use = jax.random.fold_in(use, step)
     (grads, loss, metrics), state = self.model.gradients(
       params, state, batch, use, counts, frozen
     )
@@ -265,11 +266,10 @@ class TrainStep:
     def update(carry: PyTree) -> PyTree:
       params, opt_state, _ = carry
       # An optimizer with a schedule of its own may ask for the step's index.
-      step = jnp.where(global_step < 0, index, global_step)
-      known = {'rate': rate, 'index': step, 'value': loss, 'progress': fraction}
-      known['island'] = island
+      known = {'rate': rate, 'value': loss, 'progress': fraction}
+      known |= {'index': index, 'island': island}
       if not self.optimizer.is_built_in:
-        opt_state = optimizer_state.following(opt_state, global_step)
+        opt_state = optimizer_state.following(opt_state, position)
       updates, opt_state = self._update.apply(
         schedule[2:], grads, opt_state, params, known
       )

@@ -2,10 +2,12 @@
 
 import logging
 
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
+from diloco_jax import methods
 from diloco_jax.chaos import plan
 from diloco_jax.chaos.plan import Fault
 from tests.comparisons import regression
@@ -96,6 +98,29 @@ def test_a_users_schedule_ends_with_the_budget(own_length):
     return regression.train(settings | DILOCO, inner_optimizer=optimizer)
 
   assert_same_rates(train(BY_TOKENS), rates(train(BY_STEPS)))
+
+
+@pytest.mark.parametrize('is_method', [False, True])
+def test_index_stays_the_global_step(is_method):
+  def optimizer(length):
+    shows_index = optax.GradientTransformationExtraArgs(
+      lambda _: {'learning_rate': jnp.float32(0)},
+      lambda x, *_, index: (x, {'learning_rate': jnp.float32(index)}),
+    )
+    schedule = optax.linear_schedule(0.01, 0.0, length)
+    return optax.chain(shows_index, optax.sgd(schedule))
+
+  def method(setup):
+    inner, outer = optimizer(setup.steps), optax.sgd(1.0)
+    return methods.Method(inner=inner, outer=outer, period=8)
+
+  if is_method:
+    result = regression.train(BY_TOKENS, method=method)
+  else:
+    result = regression.train(
+      BY_TOKENS | DILOCO, inner_optimizer=lambda x: optimizer(x.total_steps)
+    )
+  assert_same_rates(result, {k + 1: k for k in range(STEPS)})
 
 
 def test_a_chosen_length_is_kept():
