@@ -363,6 +363,7 @@ class _Incarnations:
       self._has_own_data = _prepare_data(run, task, me)
     if isinstance(peers, group.Link):
       self._endpoint.close()  # Only the first process talks to the syncer.
+      self._rule.has_leader = True
       return start_up.follow(
         run, _task(run, task), peers, is_outage=self._is_outage
       )

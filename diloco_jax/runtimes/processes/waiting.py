@@ -36,6 +36,7 @@ class Waiting:
   Attributes:
     wait_s: The longest time without contact with the syncer.
     endpoint: That of the present incarnation, if there is one.
+    has_leader: Whether another process of the island tells this one when to stop.
     watchdog: Recognizes a stall of the training.
   """
 
@@ -45,6 +46,7 @@ class Waiting:
     """Takes a new connection to the syncer of shard 0, and closes it at the exit."""
     self.wait_s = wait_s
     self.endpoint: connection.Watched | None = None
+    self.has_leader = False
     self.watchdog = stalls.Watchdog()
     self._access = access
     self._options = RestartOptions()
@@ -86,7 +88,8 @@ class Waiting:
     reason = self._contact.reason
     endpoint = self.endpoint
     # A joined island first receives the final model, and evaluates it.
-    if reason == contact.ENDED and endpoint and endpoint.hears_of_end:
+    hears_of_end = self.has_leader or (endpoint and endpoint.hears_of_end)
+    if reason == contact.ENDED and hears_of_end:
       return ''
     # The request that meets this refusal names the flag that is wrong.
     if reason == contact.REVOKED and not self._access.name:
