@@ -29,7 +29,7 @@ MANAGED_JOB = 'DILOCO_JAX_MANAGED_JOB'
 _VARIABLE = 'DILOCO_JAX_SUPERVISOR'  # It holds the child's end of the socket.
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
 _POLL_S = 0.1
-_PAUSE_S = 1.0  # After a longer pause, this process was suspended too.
+PAUSE_S = 1.0  # After a longer pause, this process was suspended too.
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -185,7 +185,7 @@ class _Island:
 
   def _is_stalled(self) -> bool:
     now = time.monotonic()
-    if now - self._checked_at > _PAUSE_S:
+    if now - self._checked_at > PAUSE_S:
       self._stalls_at += now - self._checked_at
     self._checked_at = now
     is_enabled = self._options is not None and self._options.enabled

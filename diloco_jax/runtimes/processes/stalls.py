@@ -14,6 +14,7 @@ from diloco_jax.island.hook import Island
 from diloco_jax.island.inflight import ahead_max
 from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import LEASE_STEPS
+from diloco_jax.runtimes.processes import restarting
 
 
 class Watchdog:
@@ -23,7 +24,7 @@ class Watchdog:
     # Strong references would keep an ended incarnation on the devices.
     self._watched: tuple[weakref.ref[Island], weakref.ref[Feed]] | None = None
     self._progress_at = time.monotonic()
-    self._step_began_at = self._progress_at
+    self._step_began_at = self._checked_at = self._progress_at
     self._longest_step_s = 0.0
 
   def watch(self, island: Island, batches: Feed) -> None:
@@ -52,8 +53,20 @@ class Watchdog:
     island, batches = training
     return batches.is_waiting or island.state == m.EVALUATING
 
+  def _discount_suspension(self, now: float) -> None:
+    gap_s, self._checked_at = now - self._checked_at, now
+    if gap_s > restarting.PAUSE_S:
+      self._progress_at = min(now, self._progress_at + gap_s)
+      self._step_began_at = min(now, self._step_began_at + gap_s)
+
   def time_left_s(self, options: RestartOptions, *, is_outage: bool) -> float:
-    """Returns the seconds after which the island counts as stalled."""
+    """Returns the seconds after which the island counts as stalled.
+
+    Call it several times a second. A longer gap means that the whole process was
+    suspended, so the step had no chance to finish.
+    """
+    now = time.monotonic()
+    self._discount_suspension(now)
     training = self._training()
     if (
       training is None
@@ -63,7 +76,6 @@ class Watchdog:
       self.on_progress()
       return options.start_timeout_s
     island, batches = training
-    now = time.monotonic()
     self._longest_step_s = max(self._longest_step_s, island.step_time_s)
     is_stepping = island.state == m.TRAINING and not batches.is_waiting
     steps_s = (LEASE_STEPS + ahead_max()) * self._longest_step_s

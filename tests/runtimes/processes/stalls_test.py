@@ -11,6 +11,25 @@ from diloco_jax.runtimes.processes import stalls
 OPTIONS = RestartOptions(freeze_s=20.0, start_timeout_s=600.0)
 
 
+def watched(
+  monkeypatch, state=m.TRAINING, step_s=1.0, reads=False, is_outage=False
+):
+  """Returns whether an island without progress has stalled at a given time."""
+  clock = mock.Mock(return_value=0)
+  monkeypatch.setattr(stalls, 'time', mock.Mock(monotonic=clock))
+  island = mock.Mock(state=state, step_time_s=step_s, should_stop=False)
+  batches = mock.Mock(is_waiting=reads)
+  watchdog = stalls.Watchdog()
+  watchdog.watch(island, batches)
+  clock.kept = island, batches  # The watchdog has only weak references.
+
+  def is_stalled_at(now):
+    clock.return_value = now
+    return watchdog.time_left_s(OPTIONS, is_outage=is_outage) < 0
+
+  return is_stalled_at
+
+
 @pytest.mark.parametrize(
   ('state', 'step_s', 'reads', 'is_outage', 'expected_s'),
   [
@@ -29,15 +48,10 @@ OPTIONS = RestartOptions(freeze_s=20.0, start_timeout_s=600.0)
 def test_when_a_pause_is_a_stall(
   monkeypatch, state, step_s, reads, is_outage, expected_s
 ):
-  clock = mock.Mock(return_value=0)
-  monkeypatch.setattr(stalls, 'time', mock.Mock(monotonic=clock))
-  island = mock.Mock(state=state, step_time_s=step_s, should_stop=False)
-  batches = mock.Mock(is_waiting=reads)
-  watchdog = stalls.Watchdog()
-  watchdog.watch(island, batches)
-
-  def is_stalled_at(now):
-    clock.return_value = now
-    return watchdog.time_left_s(OPTIONS, is_outage=is_outage) < 0
-
+  is_stalled_at = watched(monkeypatch, state, step_s, reads, is_outage)
   assert next(filter(is_stalled_at, range(2000)), None) == expected_s
+
+
+def test_a_suspended_process_has_not_stalled(monkeypatch):
+  is_stalled_at = watched(monkeypatch)
+  assert next(filter(is_stalled_at, [1, 2, *range(100, 200)])) == 119
