@@ -592,6 +592,12 @@ class Island:
     return self._stop
 
   @property
+  def is_waiting(self) -> bool:
+    """Whether the next step has to wait, for any shard of the syncer."""
+    plan = self._plan
+    return plan is not None and plan.wait
+
+  @property
   def index(self) -> int:
     """This island's index in the run."""
     return self._loop.state.island

@@ -71,6 +71,8 @@ class Watchdog:
     if (
       training is None
       or training[0].state in (m.WAITING, m.IDLE)
+      # That state is only the one which shard 0 of the syncer is told.
+      or (training[0].is_waiting and training[0].state != m.EVALUATING)
       or (is_outage and self.may_need_tokens)
     ):
       self.on_progress()

@@ -12,12 +12,20 @@ OPTIONS = RestartOptions(freeze_s=20.0, start_timeout_s=600.0)
 
 
 def watched(
-  monkeypatch, state=m.TRAINING, step_s=1.0, reads=False, is_outage=False
+  monkeypatch,
+  state=m.TRAINING,
+  step_s=1.0,
+  reads=False,
+  is_outage=False,
+  *,
+  waits=False,
 ):
   """Returns whether an island without progress has stalled at a given time."""
   clock = mock.Mock(return_value=0)
   monkeypatch.setattr(stalls, 'time', mock.Mock(monotonic=clock))
-  island = mock.Mock(state=state, step_time_s=step_s, should_stop=False)
+  island = mock.Mock(
+    state=state, step_time_s=step_s, should_stop=False, is_waiting=waits
+  )
   batches = mock.Mock(is_waiting=reads)
   watchdog = stalls.Watchdog()
   watchdog.watch(island, batches)
@@ -55,3 +63,11 @@ def test_when_a_pause_is_a_stall(
 def test_a_suspended_process_has_not_stalled(monkeypatch):
   is_stalled_at = watched(monkeypatch)
   assert next(filter(is_stalled_at, [1, 2, *range(100, 200)])) == 119
+
+
+@pytest.mark.parametrize(
+  ('state', 'expected_s'), [(m.TRAINING, None), (m.EVALUATING, 601)]
+)
+def test_a_wait_for_another_shard_is_no_stall(monkeypatch, state, expected_s):
+  is_stalled_at = watched(monkeypatch, state, waits=True)
+  assert next(filter(is_stalled_at, range(2000)), None) == expected_s
