@@ -39,12 +39,14 @@ class _Record:
   Attributes:
     access: The credential as JSON. Its file may be a pipe, which is empty by now.
     lost_at: Since when there is no contact with the syncer, on the monotonic clock.
+    stall_count: How many children were killed because they had stalled.
     has_stepped: Whether this child has trained.
     is_dismissed: Whether the run has no more use for the island.
   """
 
   access: str = ''
   lost_at: float | None = None
+  stall_count: int = 0
   has_stepped: bool = False
   is_dismissed: bool = False
 
@@ -156,7 +158,10 @@ class _Island:
         env=os.environ | {_VARIABLE: str(theirs.fileno())},
         close_fds=False,  # A flag may name a descriptor, as in /dev/fd/3.
       )
-    self._record = dataclasses.replace(self._record, has_stepped=False)
+    stall_count = self._record.stall_count + self._has_stalled
+    self._record = dataclasses.replace(
+      self._record, has_stepped=False, stall_count=stall_count
+    )
     line = json.dumps(dataclasses.asdict(self._record))
     with contextlib.suppress(ConnectionError):  # The child has ended already.
       self._socket.sendall(f'{line}\n'.encode())

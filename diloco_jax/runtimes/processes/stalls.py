@@ -3,6 +3,9 @@
 Only a training step has a known duration, so only a step is held to `freeze_s`. The
 first steps, a batch and an evaluation get `start_timeout_s`. Compiling, waiting for
 the syncer or for other islands, and the last save may take any time.
+
+A healthy step can be much longer than all before it, and is then just as long after a
+restart. So each stall doubles the limits.
 """
 
 import time
@@ -16,11 +19,15 @@ from diloco_jax.protocol import messages as m
 from diloco_jax.protocol.settings import LEASE_STEPS
 from diloco_jax.runtimes.processes import restarting
 
+_DOUBLINGS_MAX = 4
+
 
 class Watchdog:
   """Follows the training thread from another thread."""
 
-  def __init__(self) -> None:
+  def __init__(self, stall_count: int = 0) -> None:
+    """Takes the number of this island's earlier stalls."""
+    self._patience = 2.0 ** min(stall_count, _DOUBLINGS_MAX)
     # Strong references would keep an ended incarnation on the devices.
     self._watched: tuple[weakref.ref[Island], weakref.ref[Feed]] | None = None
     self._progress_at = time.monotonic()
@@ -82,6 +89,8 @@ class Watchdog:
     is_stepping = island.state == m.TRAINING and not batches.is_waiting
     steps_s = (LEASE_STEPS + ahead_max()) * self._longest_step_s
     if is_stepping and steps_s:
-      return self._step_began_at + max(options.freeze_s, steps_s) - now
+      limit_s = self._patience * max(options.freeze_s, steps_s)
+      return self._step_began_at + limit_s - now
     self._step_began_at = now
-    return self._progress_at + max(options.start_timeout_s, steps_s) - now
+    limit_s = self._patience * max(options.start_timeout_s, steps_s)
+    return self._progress_at + limit_s - now

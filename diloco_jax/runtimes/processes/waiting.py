@@ -47,14 +47,14 @@ class Waiting:
     self.wait_s = wait_s
     self.endpoint: connection.Watched | None = None
     self.has_leader = False
-    self.watchdog = stalls.Watchdog()
+    inherited = restarting.supervisor.inherited
+    self.watchdog = stalls.Watchdog(inherited.stall_count)
     self._access = access
     self._options = RestartOptions()
     self._is_abandonable = False
     self._overdue_since = math.inf  # Since when it should have left.
-    lost_at = restarting.supervisor.inherited.lost_at
     self._contact = contact.Contact(
-      endpoint, access.island, wait_s, lost_at, self._on_poll
+      endpoint, access.island, wait_s, inherited.lost_at, self._on_poll
     )
 
   def __enter__(self) -> Self:

@@ -23,6 +23,7 @@ with log.open('a') as file:
 supervisor, starts = restarting.supervisor, len(log.read_text())
 inherited = supervisor.inherited.access, supervisor.inherited.lost_at
 assert inherited == (('secret', 5.0) if starts > 1 else ('', None))
+assert supervisor.inherited.stall_count == sys.argv[1:starts].count('stall')
 supervisor.on_access('secret')
 supervisor.heartbeat(600.0, 5.0)
 action, *modifiers = sys.argv[starts].split('+')
@@ -55,6 +56,7 @@ pytestmark = pytest.mark.integration
     ('2 0', 1, 2),
     ('early 0', 1, 1),
     ('stall 0', 2, 0),
+    ('stall kill 0', 3, 0),
     ('1 1 1+trained 0', 4, 0),
     ('kill+dismissed 0', 1, 137),
   ],

@@ -19,6 +19,7 @@ def watched(
   is_outage=False,
   *,
   waits=False,
+  stall_count=0,
 ):
   """Returns whether an island without progress has stalled at a given time."""
   clock = mock.Mock(return_value=0)
@@ -27,7 +28,7 @@ def watched(
     state=state, step_time_s=step_s, should_stop=False, is_waiting=waits
   )
   batches = mock.Mock(is_waiting=reads)
-  watchdog = stalls.Watchdog()
+  watchdog = stalls.Watchdog(stall_count)
   watchdog.watch(island, batches)
   clock.kept = island, batches  # The watchdog has only weak references.
 
@@ -71,3 +72,14 @@ def test_a_suspended_process_has_not_stalled(monkeypatch):
 def test_a_wait_for_another_shard_is_no_stall(monkeypatch, state, expected_s):
   is_stalled_at = watched(monkeypatch, state, waits=True)
   assert next(filter(is_stalled_at, range(2000)), None) == expected_s
+
+
+@pytest.mark.parametrize(
+  ('stall_count', 'reads', 'expected_s'),
+  [(1, False, 41), (1, True, 1201), (4, False, 321), (5000, False, 321)],
+)
+def test_each_stall_doubles_the_limits(
+  monkeypatch, stall_count, reads, expected_s
+):
+  is_stalled_at = watched(monkeypatch, reads=reads, stall_count=stall_count)
+  assert next(filter(is_stalled_at, range(2000))) == expected_s
