@@ -299,6 +299,7 @@ def join(
   platforms.warn_of_missing_extras()
   me = _Participant(address, token_file, invite, given, index)
   me.follows = True
+  process.received.clear()  # An earlier call's Ctrl-C must not stop this one.
   with process.ending_at_once(), me:
     rule = me.follow_syncer(wait_s)
     try:
