@@ -277,12 +277,12 @@ class _Reader:
     self._open: Read = lambda: itertools.dropwhile(
       lambda batch: _spoils(state, update(state, batch)), read()
     )
-    unread = self._open()
+    unread = iter(self._open())
     self.sample = list(itertools.islice(unread, _SAMPLE_BATCHES))
     self._opened = [itertools.chain(self.sample, unread)]
 
   def __call__(self) -> Iterator[PyTree]:
-    return self._opened.pop() if self._opened else self._open()
+    return self._opened.pop() if self._opened else iter(self._open())
 
 
 def _of_batch(
