@@ -184,7 +184,7 @@ class Boundary:
       before = self._loaded(given, RULE, ANCHOR)
       results[RULE] = self._settled(own.trim(before[RULE], before[ANCHOR], new))
     if mode in (REPEAT, RESUME) or not (needed := own.needs(mode)):
-      local = own.overwrite(local.split, starts, new)
+      local = own.overwrite(local.whole, local.split, starts, new)
     else:
       groups = self._loaded({x: given.get(x, {}) for x in needed}, RULE, *MERGE)
       groups[NEW], state = new, groups.pop(RULE)

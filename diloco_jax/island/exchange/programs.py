@@ -150,7 +150,7 @@ class Programs:
     self.trim = jax.jit(self._trim, out_shardings=self._where[RULE])
     # The shardings are given, so that the training step need not compile again.
     self.overwrite = jax.jit(
-      self._overwrite, out_shardings=local, donate_argnums=0
+      self._overwrite, out_shardings=local, donate_argnums=1
     )
     # By whether it may also donate the state, which is so for an offloaded one's copy.
     self.receive = {
@@ -306,8 +306,11 @@ class Programs:
     kept = exchange.unsent(*map(self._tensors, (residual, anchor, new)))
     return self._group(RULE, kept)
 
-  def _overwrite(self, split: Arrays, starts: Starts, new: Group) -> Local:
-    values = A.adopt_overwrite(self._view.values, tuple(new.values()))
+  def _overwrite(
+    self, whole: Arrays, split: Arrays, starts: Starts, new: Group
+  ) -> Local:
+    before = self._view.read(Local(whole, split), starts)
+    values = A.adopt_overwrite(before, tuple(new.values()))
     # The next step donates its parameters, and the anchor must outlive that.
     return self._view.write(split, starts, jax.tree.map(jnp.copy, values))
 
@@ -370,7 +373,7 @@ class Programs:
       yield self.decode.lower(shapes[BROADCAST])
     if encodes and A.quantizes(self._design.download):
       yield self.add.lower(shapes[ANCHOR], shapes[NEW])
-    yield self.overwrite.lower(local.split, starts, shapes[NEW])
+    yield self.overwrite.lower(local.whole, local.split, starts, shapes[NEW])
     if needed := self.needs(BY_RULE):
       receive = self.receive[offloads and bool(shapes[RULE])]
       given = {x: shapes[x] if x in (NEW, *needed) else {} for x in MERGE}
