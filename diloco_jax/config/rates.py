@@ -144,7 +144,9 @@ class Origin(NamedTuple):
     is_complete = not flat['branch_from'] and _is_complete(folder)
     # A factory may have made the transformer, which alone reads the built-in text.
     has_read_text = bool(provenance.fingerprint(RunDir(folder).provenance))
-    is_transformer = has_read_text or _is_transformer(flat)
+    # A config that is resolved by itself may still be used with that run's task.
+    may_be_own = task_object.get() is None and RunDir(folder).own_task.exists()
+    is_transformer = has_read_text or (_is_transformer(flat) and not may_be_own)
     return cls(
       stored if _tasks_share_optimizer(flat, stored, folder) else {},
       str(stored['init_from']),
