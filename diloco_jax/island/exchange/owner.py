@@ -140,7 +140,8 @@ class Exchange:
     for kind in list(own.restored):
       own.held[kind] = self.devices.give(p, own.restored.pop(kind))
     shapes = self.devices.programs_of(p).shapes
-    if any(shapes[x] and x not in own.held for x in (RULE, CODEC)):
+    missing = [x for x in (RULE, CODEC) if shapes[x] and x not in own.held]
+    if missing:
       given = {ANCHOR: own.held[ANCHOR]}
       own.held = (
         self.devices.run(None, p, boundary_lib.START, given)[1] | own.held

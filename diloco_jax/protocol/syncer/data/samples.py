@@ -415,7 +415,7 @@ def _arrears(
   ledger = turn.state.ledger
   own = account.after(island.report.dispatched).ranges
   readers = turn.column(_position, ledger.accounts).groups
-  furthest = max(begin for key, begin in readers if key == account.key)
+  furthest = max([begin for key, begin in readers if key == account.key])
   leader = ledger.accounts[min(readers[account.key, furthest])]
   pool = ledger.pool_of(account.key)
   # Islands without a lane may have read far into a free one.
